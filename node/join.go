@@ -39,6 +39,9 @@ type JoinPlan struct {
 	Create  *NewCluster `json:"create,omitempty"` // not nil if the node creates the cluster
 	// AfterOrder says that the cluster admits the node only after administrators have signed for it.
 	AfterOrder bool `json:"after_order,omitempty"`
+	// Admit is only for a node that is restored from a backup. It has the tokens of the other
+	// nodes, which were invited before the restore.
+	Admit []InvitedToken `json:"admit,omitempty"`
 }
 
 // NewCluster has the first API key and the first join tokens of a cluster, without their secrets.
@@ -76,12 +79,24 @@ func PlanCluster(addresses []string, by string, expires time.Time) (plans []Join
 	return plans, apiKey, nil
 }
 
+// PlanRestore returns the plans for the nodes of a cluster that will be restored at address: first
+// that of the restored node, and then one for each number in others.
+func PlanRestore(address string, others []uint32, expires time.Time) []JoinPlan {
+	plans := []JoinPlan{{Peers: []string{}, Expires: expires}}
+	for _, number := range others {
+		token, id, hash := admin.NewToken()
+		plans[0].Admit = append(plans[0].Admit, InvitedToken{Node: number, ID: id, Hash: hash})
+		plans = append(plans, JoinPlan{Peers: []string{address}, Expires: expires, Token: token, AfterOrder: true})
+	}
+	return plans
+}
+
 // Validate returns an error if a node cannot follow the plan.
 func (p JoinPlan) Validate() error {
 	switch {
-	case p.Create != nil && p.Token == "":
+	case (p.Create != nil) != (len(p.Admit) > 0) && p.Token == "":
 		return nil
-	case p.Create != nil || len(p.Peers) == 0:
+	case p.Create != nil || len(p.Admit) > 0 || len(p.Peers) == 0:
 		return errors.New("it must either create a cluster, or have a join token and the address of a member")
 	}
 	_, _, err := admin.ParseToken(p.Token)
@@ -208,6 +223,9 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 		if plan.Create != nil {
 			return n.createAsPlanned(ctx, plan)
 		}
+		if len(plan.Admit) > 0 {
+			return n.admitAsPlanned(ctx, plan)
+		}
 		return n.joinAsPlanned(ctx, plan)
 	}
 	for problem := attempt(); problem != nil; problem = attempt() {
@@ -253,6 +271,31 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 		return &joinProblem{rejected: true, reason: "cannot create the cluster: " + err.Error()}
 	}
 	_ = call.End(audit.Done, "")
+	return nil
+}
+
+// admitAsPlanned creates the join tokens of a restored cluster.
+func (n *Node) admitAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+	view, err := n.replica.Read(ctx) // afterwards the node knows the cluster's time
+	if err != nil {
+		return &joinProblem{reason: "waiting for the restored cluster to start (" + err.Error() + ")"}
+	}
+	view.Close()
+	const by = "invitation"
+	for _, t := range plan.Admit {
+		call := n.beginOwnCall("setup.admit", by)
+		call.Detail = fmt.Sprintf("join token %v for node %d", t.ID, t.Node)
+		if err = call.Start(); err == nil {
+			_, err = n.replica.Propose(ctx, &fsm.CreateToken{Token: fsm.TokenRecord{
+				ID: t.ID, Hash: t.Hash, Unit: t.Node, Expires: fsm.TimeOf(plan.Expires), Created: fsm.Change{At: fsm.TimeOf(n.clock.Now()), By: by},
+			}})
+		}
+		if err != nil && !errors.Is(err, fsm.ErrTokenExists) {
+			_ = call.End(audit.Failed, "create_failed") // the audit log reports its own failure
+			return &joinProblem{reason: "cannot create the join tokens of the other nodes yet: " + err.Error()}
+		}
+		_ = call.End(audit.Done, "")
+	}
 	return nil
 }
 

@@ -67,6 +67,9 @@ type RestorePlan struct {
 	Undone         []string            // all that Point.Undone begins with
 	BrokenChains   []string            // why some increments are left out
 	OtherHistories []string            // those of RestoreOptions.PassedOver that have changes which the restored state lacks
+	// Movable has the retired master keys that the restored unit can give to other recovery units.
+	Movable      []masterkey.Pattern
+	FeatureLevel uint32 // of the restored cluster
 
 	// Restore sets these at its end.
 	Decrypted, Undecryptable uint64 // how many keys the restored unit could decrypt, and how many not. Both are 0 if Retired is set
@@ -226,7 +229,7 @@ func (c Config) prepareEmptyDir() error {
 		return fmt.Errorf("data_dir: %w", err)
 	}
 	for _, e := range entries {
-		if e.Name() != lockFileName && e.Name() != lostAndFound {
+		if e.Name() != lockFileName && e.Name() != lostAndFound && e.Name() != JoinPlanFile {
 			return fmt.Errorf("data_dir %s is not empty (it has %s): a restore creates a new node. Use an empty directory, "+
 				"or start the node if an earlier restore has created it", c.DataDir, e.Name())
 		}
@@ -435,7 +438,23 @@ func (s *restorer) draftOrder(unit cryptounit.Status, retired bool) error {
 			s.plan.Order.Units = append(s.plan.Order.Units, order.UnitRef{Number: u.Number, Role: u.Role, Identity: u.Identity})
 		}
 	}
-	return nil
+	s.plan.FeatureLevel = c.FeatureLevel
+	s.plan.Movable, err = movableAfterRestore(view, unit)
+	return err
+}
+
+// movableAfterRestore returns what View.MovableRetiredKeys will return in the restored cluster. A
+// key that the state does not know is newer than the backup.
+func movableAfterRestore(view *fsm.View, unit cryptounit.Status) ([]masterkey.Pattern, error) {
+	c := view.Cluster()
+	if unit.Role != order.Recovery {
+		return nil, nil
+	}
+	movable, err := view.MovableRetiredKeys()
+	return slices.DeleteFunc(append(slices.Clone(unit.Retired), unit.Registers.CurrentPattern), func(p masterkey.Pattern) bool {
+		is := func(k fsm.RetiredKey) bool { return k.Pattern == p }
+		return p.IsZero() || p == c.Pattern || slices.ContainsFunc(c.Retired, is) && !slices.ContainsFunc(movable, is)
+	}), err
 }
 
 // restoreOrderLifetime is how long the administrators have time to sign. Nobody else can use the

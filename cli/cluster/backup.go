@@ -83,6 +83,8 @@ func backupCommands(s command.Streams) *urfave.Command {
 					command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file, or with its spare key. Default: the sealing of the configuration"),
 					command.StringFlag("incarnation", "`NUMBER` of the new incarnation, higher than that of any running cluster of the instance (`tumbler cluster status`). Default: one more than the highest that is known here"),
 					command.StringFlag("order", "write the restore order to this new `FILE`, and wait until it was signed on other machines (`tumbler tke order sign`)"),
+					command.ListFlag("operational", "with --order: the same signatures add the operational node `NUM=FINGERPRINT`; repeat the flag for more"),
+					command.ListFlag("recovery", "with --order: the same signatures add the recovery node `NUM=FINGERPRINT`; repeat the flag for more"),
 					command.YesFlag("restore"),
 				}, bucketFlags(), ceremony.PurposeFlags(), signing.KeyFlags(), command.OutputFlags(), command.WorkstationFlags()),
 				Action: ceremony.Action(s, restore),

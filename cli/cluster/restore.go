@@ -17,7 +17,7 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
-	"tumbler/durable"
+	"tumbler/fsm"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -43,6 +43,8 @@ type restoredCluster struct {
 
 	Rescued      node.RescueReport `json:"rescued,omitzero"`
 	LacksRetired []string          `json:"lacks_retired,omitempty"` // see node.RestorePlan
+
+	toSubmit string // name of the file with the signed orders that add the other nodes, or ""
 }
 
 func restore(ctx context.Context, c *ceremony.Ceremony) error {
@@ -71,6 +73,10 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	if err := config.CheckFiles(); err != nil {
+		return err
+	}
+	others, err := otherUnits(c, config.Number)
+	if err != nil {
 		return err
 	}
 	practice, err := c.AskPractice()
@@ -110,7 +116,11 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 				return order.SignedOrder{}, c.UsageErrorf("--incarnation %d is not higher than those of the clusters that are known here: give %d or more", incarnation, free)
 			}
 			r.Order.Subject.Incarnation = incarnation
-			signed, err := signRestore(ctx, c, r, practice)
+			if len(others) > 0 && r.FeatureLevel < fsm.ProposalLevel {
+				others = nil
+				command.PrintWarning(c.Streams.Err, "the backup has feature level %d, so the other nodes need signatures of their own after the restore", r.FeatureLevel)
+			}
+			signed, err := signRestore(ctx, c, r, others, practice)
 			digest = signed.Digest()
 			return signed, err
 		},
@@ -131,6 +141,9 @@ func restore(ctx context.Context, c *ceremony.Ceremony) error {
 		Order: digest, Unit: unit.Number, Fingerprint: unit.Identity, Removed: ceremony.NumbersOf(plan.Order.Units), Recover: plan.Retired, DataDir: config.DataDir,
 		Owner: plan.Owner, Practice: practice, Decrypted: plan.Decrypted, Undecryptable: plan.Undecryptable,
 		restoreLosses: lossesOf(plan), restoredPoint: pointOf(plan), Rescued: plan.Rescued, LacksRetired: plan.LacksRetired,
+	}
+	if len(others) > 0 {
+		restored.toSubmit = filepath.Base(c.String(ceremony.FlagOrder, "")) + ceremony.SignedSuffix
 	}
 	if p := plan.Point; p != nil && p.KnownUntil.After(p.Time) {
 		restored.LaterKeysIn = latest
@@ -163,7 +176,7 @@ func freeIncarnation(c *ceremony.Ceremony, r node.RestorePlan) (uint64, error) {
 
 // signRestore shows what is restored, and has administrators of the crypto unit sign it, here or on
 // other machines.
-func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, practice bool) (signed order.SignedOrder, err error) {
+func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, others []order.UnitRef, practice bool) (signed order.SignedOrder, err error) {
 	m, unit := r.Manifest, r.Order.Subject.Units[0]
 	c.Infof("The backup was created at %s: %s of epoch %d of instance %s, at index %s.", command.FormatTime(m.Time()),
 		command.Plural(m.KeyCounts.SystemInternal+m.KeyCounts.KMS+m.KeyCounts.EP11, "key"), m.Epoch, m.Instance, command.FormatCount(m.Index))
@@ -190,7 +203,11 @@ func signRestore(ctx context.Context, c *ceremony.Ceremony, r node.RestorePlan, 
 		return signed, err
 	}
 	if path := c.String(ceremony.FlagOrder, ""); path != "" {
-		return waitForSigned(ctx, c, path, r, practice)
+		request, err := restoreRequest(r, others)
+		if err != nil {
+			return signed, err
+		}
+		return waitForSigned(ctx, c, path, request, practice)
 	}
 	needed, err := r.Order.Threshold(&r.Administrators)
 	if err != nil {
@@ -233,7 +250,12 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	for _, line := range acceptLines(r) {
 		command.PrintLine(w, "%s", line)
 	}
-	command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
+	if r.toSubmit != "" {
+		command.PrintLine(w, "3. Give the other nodes the master key. On the workstation that invited them:\n    tumbler tke order submit %s", label.ShellQuote(r.toSubmit))
+		command.PrintLine(w, "   Other workstations get the addresses: `tumbler setup workstation --node HOST`.")
+	} else {
+		command.PrintLine(w, "3. Have other nodes join with an empty data_dir (`tumbler setup invite`). Then\n   run `tumbler tke enroll` and `tumbler tke auto-recover`.")
+	}
 	if !r.Practice {
 		command.PrintLine(w, "4. API keys and keys that were deleted after the backup exist again: delete them,\n   except for those that you wanted back.\n"+
 			"   Certificates and tokens that were revoked after it work again: revoke them\n   (`tumbler pki revoke`). The audit logs of the old nodes name them all.")
@@ -247,17 +269,9 @@ const signedPollInterval = 200 * time.Millisecond
 
 // waitForSigned writes a restore order to a new file at path, and waits until the signed order is
 // in the file path + ceremony.SignedSuffix.
-func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r node.RestorePlan, practice bool) (_ order.SignedOrder, err error) {
+func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r *signrequest.SigningRequest, practice bool) (_ order.SignedOrder, err error) {
 	none := order.SignedOrder{}
-	list, err := r.Administrators.Encode()
-	if err != nil {
-		return none, err
-	}
-	draft := order.Evidence{Administrators: list}
-	if draft.Order.Order, err = r.Order.Encode(); err != nil {
-		return none, err
-	}
-	der, err := draft.Encode()
+	der, err := r.Encode()
 	if err != nil {
 		return none, err
 	}
@@ -283,7 +297,7 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 	ticker := time.NewTicker(signedPollInterval)
 	defer ticker.Stop()
 	for {
-		signed, missing := readSigned(path+ceremony.SignedSuffix, draft.Order.Order, &r.Administrators)
+		signed, missing := readSigned(path+ceremony.SignedSuffix, r.Steps()[len(r.Later)].Signed.Order, r.Administrators)
 		switch {
 		case missing == nil:
 			return signed, nil
@@ -305,20 +319,16 @@ func waitForSigned(ctx context.Context, c *ceremony.Ceremony, path string, r nod
 
 var errAnotherOrder = errors.New("the signed file has another order: sign the one that this command wrote")
 
-// readSigned reads a signed order. Its bytes must be those in wanted. Decoding fails while the file
-// is still being copied.
+// readSigned reads a signed restore order. The last order in the file must have the bytes in
+// wanted: it names those before it. Decoding fails while the file is still being copied.
 func readSigned(path string, wanted []byte, list *order.Administrators) (order.SignedOrder, error) {
-	der, err := durable.ReadFile(path)
+	r, err := signrequest.Read(path)
 	if err != nil {
-		return order.SignedOrder{}, err
+		return order.SignedOrder{}, fmt.Errorf("the signed order cannot be read yet: %w", err)
 	}
-	e, err := order.DecodeEvidence(der)
-	if err != nil {
-		return order.SignedOrder{}, fmt.Errorf("%s cannot be read yet: %w", path, err)
-	}
-	if string(e.Order.Order) != string(wanted) {
+	if !r.IsRestore() || string(r.Steps()[len(r.Later)].Signed.Order) != string(wanted) {
 		return order.SignedOrder{}, errAnotherOrder
 	}
-	_, err = e.Order.Verify(list)
-	return e.Order, err
+	_, err = r.SignedOrder.Verify(list)
+	return *r.SignedOrder, err
 }

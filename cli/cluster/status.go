@@ -59,6 +59,7 @@ func (r report) print(w io.Writer) {
 	for _, warning := range warnings {
 		command.PrintWarning(w, "%s", warning)
 	}
+	r.noteFormerAddresses(w)
 	unerased := r.nodesWithoutErasure()
 	if len(unerased) > 0 {
 		command.PrintWrapped(w, "NOTE: ", nodesAre(unerased, "running a program that does not erase keys from memory after use: ")[0]+node.ErasureAdvice())

@@ -24,6 +24,8 @@ type report struct {
 	Summary string `json:"summary"` // one sentence for people
 	client.Status
 	Upgrade upgrade `json:"upgrade"`
+
+	formerAddresses []string // see withoutFormerNodes
 }
 
 // newReport judges a cluster by the best answer of a survey. It adds a warning for each other
@@ -31,6 +33,7 @@ type report struct {
 func newReport(survey client.Survey) report {
 	r := report{Status: survey.Best, Upgrade: upgradeOf(survey.Best)}
 	r.Members = slices.Clone(r.Members)
+	survey.Answers, r.formerAddresses = withoutFormerNodes(survey)
 	silent := 0
 	for _, a := range survey.Answers {
 		if isSilent(a) {

@@ -32,6 +32,14 @@ func TestVerdicts(t *testing.T) {
 			down(&s.Best, 2)
 			other(s, client.StatusAnswer{Err: client.ErrCertificateRejected})
 		},
+		"degraded: node 3 is down. The cluster serves keys | unknown": func(s *client.Survey) { // b:1 was replaced by c:1
+			for i, address := range []string{"a:1", "c:1", "d:1"} {
+				s.Best.Members[i].APIAddress = address
+			}
+			s.Answers = []client.StatusAnswer{{Address: "a:1", Status: client.Status{Node: s.Best.Node}}, {Address: "d:1", Err: errors.New("refused")}}
+			down(&s.Best, 3)
+			other(s, client.StatusAnswer{Err: errors.New("refused")})
+		},
 		"degraded: node 3 is not ready. The cluster serves keys | none": func(s *client.Survey) { s.Best.Members[2].Ready = false },
 		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1, and no member has that address: expired. If its node was removed or lost, add a new one with `tumbler setup invite`, or take it out of TUMBLER_ADDRESS": func(s *client.Survey) {
 			other(s, client.StatusAnswer{Err: errors.New("expired")})

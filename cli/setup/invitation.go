@@ -50,6 +50,10 @@ type invitation struct {
 type restorePlan struct {
 	Practice    bool   `json:"practice,omitempty"`
 	Incarnation uint64 `json:"incarnation,omitempty"` // the workstation rejects a restore with a lower one; 0: it knows no cluster
+
+	// Others are the nodes that were invited together with this one, and Admit has their tokens.
+	Others []member       `json:"others,omitempty"`
+	Admit  *node.JoinPlan `json:"admit,omitempty"`
 }
 
 // member is a node of the cluster.
@@ -125,6 +129,9 @@ func decodeInvitation(data []byte) (v invitation, err error) {
 			return v, fmt.Errorf("it has format %d, which this release does not read: install a newer release on this machine", number)
 		}
 	}
+	if header.Format == workstationFormat {
+		return v, errors.New("it is for `tumbler setup workstation`, and not for a node")
+	}
 	if strictjson.Unmarshal(data, &v) != nil || v.Format != invitationFormat {
 		return v, errors.New("it is no invitation, it is incomplete, or another release wrote it")
 	}
@@ -139,6 +146,8 @@ func decodeInvitation(data []byte) (v invitation, err error) {
 		return v, errors.New("it must be either for joining a cluster or for a restore")
 	case v.Join != nil:
 		return v, v.Join.Validate()
+	case v.Restore.Admit != nil:
+		return v, v.Restore.Admit.Validate()
 	}
 	return v, nil
 }

@@ -40,7 +40,7 @@ func inviteCommand(s command.Streams) *urfave.Command {
 		Flags: slices.Concat([]urfave.Flag{
 			command.ListFlag("recovery", "`HOST` of a recovery node, which generates master keys and makes backups; repeat the flag for more"),
 			command.StringFlag("number", "`NUMBER` of the one node that you invite, to replace a node on another host"),
-			command.BoolFlag("restore", "prepare one machine on which you restore a backup"),
+			command.BoolFlag("restore", "prepare new machines for a restore. The first recovery node gets the backup, and --number"),
 			command.BoolFlag("practice", "with --restore: the cluster stays in use, and the restored one gets the subdirectory "+pki.PracticeDir),
 			command.StringFlag("valid", "how long the invitations can be used: `DURATION` of at most 720h, 72h by default"),
 			command.BoolFlag("open-health-port", "let other machines ask these nodes, and all that you invite later, for health and metrics"),
@@ -73,7 +73,7 @@ func invite(ctx context.Context, i *command.Invocation) error {
 	if valid > maxValidity || valid < time.Second {
 		return i.UsageErrorf("--valid %s is not between 1s and 720h", valid)
 	}
-	if err := i.CheckExclusive("restore", "valid"); err != nil { // such an invitation has no token
+	if err := i.CheckExclusive("restore", "valid"); err != nil { // the order of a restore expires earlier
 		return err
 	}
 	d, err := openDirectory(clusterDir(i))
@@ -120,8 +120,8 @@ func invitedNodes(i *command.Invocation) (nodes []member, err error) {
 		return nil, err
 	case len(nodes) == 0:
 		return nil, i.UsageErrorf("HOST is missing")
-	case len(nodes) > 1 && (given || i.Bool("restore")):
-		return nil, i.UsageErrorf("--number and --restore need exactly one host")
+	case len(nodes) > 1 && given && !i.Bool("restore"):
+		return nil, i.UsageErrorf("--number needs exactly one host")
 	}
 	nodes[0].Number = uint32(number)
 	return nodes, nil
@@ -167,7 +167,9 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 		return err
 	}
 	next := []string{"Then create the master key here:", "    . " + label.ShellQuote(d.file(envFile)), "    tumbler tke auto-init"}
-	if nodes[len(nodes)-1].Role != node.RoleRecovery {
+	if nodes[len(nodes)-1].Role == node.RoleRecovery {
+		next = append(next, "If the administrators have their own workstations, begin instead with:", "    tumbler setup invite-admin NAME...")
+	} else {
 		next[2] = "Without a recovery node, administrators make it from key parts:"
 		next = append(next, "see docs/administer/ceremonies.md.")
 	}

@@ -17,10 +17,12 @@ import (
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
 	"tumbler/label"
+	"tumbler/node"
 )
 
 // inviteForRestore writes an invitation with which a machine gets its configuration and
-// certificate, but joins no cluster.
+// certificate, but joins no cluster. Further nodes get invitations to the cluster that will be
+// restored there.
 func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, nodes []member) (err error) {
 	next := []string{"It does not start the node, and says how to restore the backup."}
 	if i.Bool("practice") {
@@ -31,18 +33,57 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 	} else if err := d.checkLost(ctx); err != nil { // the invitation would replace the address and the certificate of a node that is in use
 		return fmt.Errorf("%w\nNothing was written. To practice a restore, add --practice. To replace the cluster, stop its nodes first", err)
 	}
-	known := slices.ContainsFunc(d.Nodes, func(m member) bool { return m.apiAddress() == nodes[0].apiAddress() })
-	if !known && nodes[0].Number == 0 {
-		return i.UsageErrorf("--number is missing: give that of the crypto unit in the backup, which `tumbler cluster backup show` prints")
-	}
-	if err := cmp.Or(d.checkApartFromLive(nodes), d.assignNumbers(nodes, nil)); err != nil {
+	if err := cmp.Or(d.checkApartFromLive(nodes), d.numberForRestore(i, nodes)); err != nil {
 		return err
 	}
-	plan := &restorePlan{Practice: i.Bool("practice")}
+	plan := &restorePlan{Practice: i.Bool("practice"), Others: nodes[1:]}
 	if plan.Incarnation, err = d.nextIncarnation(); err != nil {
 		return err
 	}
-	return d.writeInvitations(i, []invitation{{Node: nodes[0], Restore: plan}}, next...)
+	var invitations []invitation
+	if len(plan.Others) > 0 {
+		var numbers []uint32
+		for _, m := range plan.Others {
+			numbers = append(numbers, m.Number)
+		}
+		plans := node.PlanRestore(nodes[0].clusterAddress(), numbers, time.Now().Add(defaultValidity).UTC().Truncate(time.Second))
+		invitations, plan.Admit = toJoin(plan.Others, plans[1:]), &plans[0]
+		d.Nodes = nil // they are lost
+		next[0] = "The last one says how to restore the backup. The others show their fingerprints."
+	}
+	return d.writeInvitations(i, append(invitations, invitation{Node: nodes[0], Restore: plan}), next...)
+}
+
+// numberForRestore moves the node that gets the backup to the front: the first recovery node, if
+// there is one. That node gets --number, or the number that its host had. The others keep the
+// numbers of their hosts too, or get the lowest free ones.
+func (d *directory) numberForRestore(i *command.Invocation, nodes []member) error {
+	given := nodes[0].Number
+	nodes[0].Number = 0
+	at := max(0, slices.IndexFunc(nodes, func(m member) bool { return m.Role == node.RoleRecovery }))
+	copy(nodes, slices.Concat(nodes[at:at+1], nodes[:at]))
+	nodes[0].Number = given
+	isTaken := func(number uint32) bool {
+		return slices.ContainsFunc(nodes, func(m member) bool { return m.Number == number })
+	}
+	for n := range nodes {
+		for _, old := range d.Nodes {
+			if nodes[n].Number == 0 && old.apiAddress() == nodes[n].apiAddress() && !isTaken(old.Number) {
+				nodes[n].Number = old.Number
+			}
+		}
+	}
+	if nodes[0].Number == 0 {
+		return i.UsageErrorf("--number is missing: give that of the crypto unit in the backup, which `tumbler cluster backup show` prints")
+	}
+	for n := range nodes {
+		for free := uint32(1); nodes[n].Number == 0; free++ {
+			if !isTaken(free) {
+				nodes[n].Number = free
+			}
+		}
+	}
+	return d.assignNumbers(nodes[:1], nil) // it checks the role
 }
 
 // nextIncarnation returns the highest incarnation that this workstation knows plus 1, or 0 if it

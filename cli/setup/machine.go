@@ -143,7 +143,9 @@ func (m machine) accept(v invitation) error {
 	if err == nil {
 		err = m.writeCredentials(v, config.TLS)
 	}
-	if err == nil {
+	if err == nil && v.Restore != nil {
+		err = m.writeJoinPlan(v.Restore.Admit, config.DataDir)
+	} else if err == nil {
 		err = m.writeJoinPlan(v.Join, config.DataDir)
 	}
 	if err == nil && v.Restore != nil {

@@ -53,7 +53,7 @@ func Command(s command.Streams) *urfave.Command {
 			command.StringFlag("backup-dir", "`DIRECTORY` for the backups of a recovery node, "+usualPlaces.Backups+" by default. The systemd unit must be allowed to write there"),
 			command.StringFlag(flagBucket, "copy the backups to this `URL`: s3://BUCKET/PREFIX"),
 		}, bucketflags.ForWriting(), command.OutputFlags()),
-		Subcommands: []*urfave.Command{inviteCommand(s)},
+		Subcommands: append([]*urfave.Command{inviteCommand(s)}, workstationCommands(s)...),
 		Action:      command.Action(s, setUp),
 	}
 }
@@ -217,6 +217,9 @@ func (p restorePlan) steps(m machine) []string {
 	}
 	if p.Incarnation > 2 { // a restore chooses at least 2 by itself
 		flags += fmt.Sprint(" --incarnation ", p.Incarnation)
+	}
+	for _, other := range p.Others {
+		flags += fmt.Sprintf(" \\\n      --%s %d=FINGERPRINT_OF_%s", other.Role, other.Number, other.Host)
 	}
 	return []string{"The node was not started. Copy a backup and the kept sealing key here, and run:",
 		"    sudo tumbler cluster backup restore BACKUP --sealing-key KEPT_KEY \\",

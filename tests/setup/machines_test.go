@@ -28,8 +28,10 @@ type site struct {
 	nodes    map[string]*daemon.Daemon // by machine
 }
 
-func newSite(t *testing.T) *site {
-	base, err := harness.FreeBasePort(4)
+func newSite(t *testing.T) *site { return newSiteOf(t, 4) }
+
+func newSiteOf(t *testing.T, hosts int) *site {
+	base, err := harness.FreeBasePort(hosts)
 	if err != nil {
 		t.Fatal(err)
 	}

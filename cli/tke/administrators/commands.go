@@ -7,6 +7,7 @@ package administrators
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -16,6 +17,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
+	"tumbler/cli/tke/signing"
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
@@ -28,8 +30,13 @@ func Commands(s command.Streams) []*urfave.Command {
 			Name:  "cryptounit-admin-add",
 			Usage: "Add an administrator to all crypto units of the instance",
 			Description: "As many of the current administrators sign as the signature threshold says. A crypto unit that is down applies the change when it is running again.\n\n" +
-				"Example:\n   tumbler tke cryptounit-admin-add --administrator 4 --keynum 1,2",
-			Flags:  ceremony.OrderFlags(command.StringFlag("administrator", "`KEYNUM` or name of the new administrator's signature key")),
+				"With --replaces, the same order removes another administrator, and the higher of the two thresholds applies.\n\n" +
+				"Examples:\n   tumbler tke cryptounit-admin-add --public-key LINE_OF_DORA --replaces Bob\n   tumbler tke cryptounit-admin-add --administrator 4 --keynum 1,2",
+			Flags: ceremony.OrderFlags(
+				command.StringFlag(signing.FlagPublicKey, "`LINE` that `tumbler tke sigkey-public` has printed for the new administrator"),
+				command.StringFlag("administrator", "`KEYNUM` or name of the new administrator's signature key, if it is on this workstation"),
+				command.StringFlag("replaces", "also remove the administrator with this `NAME`, or with these first digits of the SUBJECT KEY IDENTIFIER"),
+			),
 			Action: ceremony.Action(s, add),
 		},
 		{
@@ -65,34 +72,52 @@ type listChange struct {
 	setsThresholds bool // the change sets thresholds, which ends imprint mode
 }
 
-func add(ctx context.Context, c *ceremony.Ceremony) error {
+// chooseNewKey returns the key of the new administrator. verify opens a key of this workstation,
+// which checks the name and the public key in its file.
+func chooseNewKey(c *ceremony.Ceremony) (info workstation.SigKeyInfo, verify func() error, err error) {
+	if c.Has(signing.FlagPublicKey) {
+		if info, err = signing.ParsePublicKey(c.String(signing.FlagPublicKey, "")); err != nil {
+			return info, nil, fmt.Errorf("--%s: %w", signing.FlagPublicKey, err)
+		}
+		return info, func() error { return nil }, c.CheckExclusive(signing.FlagPublicKey, "administrator")
+	}
 	answer, err := c.Ask("administrator", "", "Enter the KEYNUM of the administrator signature key you wish to load:")
 	if err != nil {
-		return err
+		return info, nil, err
 	}
 	if err := c.OpenDir(); err != nil {
-		return err
+		return info, nil, err
 	}
 	store, err := c.KeyStore()
 	if err != nil {
-		return err
+		return info, nil, err
 	}
 	keyNums, err := c.ParseKeyNums(answer)
 	if err != nil {
-		return err
+		return info, nil, err
 	}
 	if len(keyNums) > 1 {
-		return c.UsageErrorf("--administrator %q is more than one signature key", answer)
+		return info, nil, c.UsageErrorf("--administrator %q is more than one signature key", answer)
 	}
-	info, err := store.KeyInfo(keyNums[0], 0)
+	info, err = store.KeyInfo(keyNums[0], 0)
+	return info, func() error {
+		key, err := store.Open(info.KeyNum, 0, "Enter the password for the administrator signature key file:")
+		if err == nil && !bytes.Equal(key.Info().PublicKey, info.PublicKey) {
+			err = fmt.Errorf("signature key %d has changed meanwhile: run the command again", info.KeyNum)
+		}
+		return err
+	}, err
+}
+
+func add(ctx context.Context, c *ceremony.Ceremony) error {
+	info, verify, err := chooseNewKey(c)
 	if err != nil {
 		return err
 	}
 	isListed := func(list *order.Administrators) bool {
 		return slices.ContainsFunc(list.List, func(a order.Administrator) bool { return bytes.Equal(a.Key, info.PublicKey) })
 	}
-	var added order.Administrator
-	return changeAdministrators(ctx, c, listChange{
+	change := listChange{
 		message: "The crypto unit administrator was added to the selected crypto units.",
 		applied: isListed,
 		check: func(list *order.Administrators) error {
@@ -100,7 +125,7 @@ func add(ctx context.Context, c *ceremony.Ceremony) error {
 				return command.ReturnCodeErrorf(command.ReturnAdministratorExists, 0, "%s is already an administrator", info)
 			}
 			if slices.ContainsFunc(list.List, func(a order.Administrator) bool { return a.Name == info.Name }) { // probably the same person, who could then sign twice
-				return fmt.Errorf("there is already an administrator %s with another signature key: remove that one first (`tumbler tke cryptounit-admin-rm`), "+
+				return fmt.Errorf("there is already an administrator %s with another signature key: remove that one first (`tumbler tke cryptounit-admin-rm`) or at once (--replaces), "+
 					"or create a signature key with another name (`tumbler tke sigkey-add`)", info.Name)
 			}
 			if len(list.List) >= order.MaxAdministrators {
@@ -108,15 +133,32 @@ func add(ctx context.Context, c *ceremony.Ceremony) error {
 			}
 			return nil
 		},
-		confirm: func() error { // opening the key checks the name and public key in its file
-			key, err := store.Open(info.KeyNum, 0, "Enter the password for the administrator signature key file:")
-			if err == nil {
-				added = key.Info().Administrator()
-			}
-			return err
-		},
-		apply: func(list *order.Administrators) { list.List = append(list.List, added) },
-	})
+		confirm: verify,
+		apply:   func(list *order.Administrators) { list.List = append(list.List, info.Administrator()) },
+	}
+	if c.Has("replaces") {
+		change = replacing(c, c.String("replaces", ""), change)
+	}
+	return changeAdministrators(ctx, c, change)
+}
+
+// replacing returns the change that removes an administrator, and then makes the change add.
+func replacing(c *ceremony.Ceremony, nameOrSKI string, add listChange) listChange {
+	change := add
+	change.message = "The crypto unit administrator was replaced in the selected crypto units."
+	change.check = func(list *order.Administrators) error {
+		if add.applied(list) {
+			return add.check(list)
+		}
+		rest := &order.Administrators{List: slices.Clone(list.List)}
+		removeAdministrator(rest, nameOrSKI)
+		return cmp.Or(checkOneAdministrator(c, list, nameOrSKI), add.check(rest))
+	}
+	change.apply = func(list *order.Administrators) {
+		removeAdministrator(list, nameOrSKI)
+		add.apply(list)
+	}
+	return change
 }
 
 func remove(ctx context.Context, c *ceremony.Ceremony) error {
@@ -134,20 +176,10 @@ func remove(ctx context.Context, c *ceremony.Ceremony) error {
 		check: func(list *order.Administrators) error {
 			remaining, threshold := len(list.List)-1, max(list.SignatureThreshold, list.RevocationThreshold)
 			allMustSign = allMustSign || signrequest.AllMustSign(remaining, list.SignatureThreshold)
-			found, err := findAdministrators(list, nameOrSKI)
-			switch {
-			case err != nil:
+			if err := checkOneAdministrator(c, list, nameOrSKI); err != nil {
 				return err
-			case len(found) == 0:
-				return command.ReturnCodeErrorf(command.ReturnNoAdministrator, 32, "there is no administrator %s: `tumbler tke cryptounit-admins` lists them", strconv.Quote(nameOrSKI))
-			case len(found) > 1:
-				candidates := make([]command.Candidate, len(found))
-				for n, at := range found {
-					ski, _ := list.List[at].SKI() // findAdministrators has computed it before
-					candidates[n] = command.Candidate{ID: workstation.ShortSKI(ski.String()), Name: list.List[at].Name}
-				}
-				return c.AmbiguousError(nameOrSKI, "administrator", candidates)
-			case remaining < int(threshold):
+			}
+			if remaining < int(threshold) {
 				return command.ReturnCodeErrorf(command.ReturnBadThreshold, 66, "%s would remain, and a threshold is %d: lower the threshold first, or add another administrator",
 					command.Plural(remaining, "administrator"), threshold)
 			}
@@ -157,12 +189,33 @@ func remove(ctx context.Context, c *ceremony.Ceremony) error {
 			warnAllMustSign(c, allMustSign)
 			return c.Confirm("Remove administrator %s?", nameOrSKI)
 		},
-		apply: func(list *order.Administrators) {
-			if found, err := findAdministrators(list, nameOrSKI); err == nil && len(found) == 1 {
-				list.List = slices.Delete(list.List, found[0], found[0]+1)
-			}
-		},
+		apply: func(list *order.Administrators) { removeAdministrator(list, nameOrSKI) },
 	})
+}
+
+// checkOneAdministrator returns an error unless nameOrSKI names exactly one administrator.
+func checkOneAdministrator(c *ceremony.Ceremony, list *order.Administrators, nameOrSKI string) error {
+	found, err := findAdministrators(list, nameOrSKI)
+	switch {
+	case err != nil:
+		return err
+	case len(found) == 0:
+		return command.ReturnCodeErrorf(command.ReturnNoAdministrator, 32, "there is no administrator %s: `tumbler tke cryptounit-admins` lists them", strconv.Quote(nameOrSKI))
+	case len(found) > 1:
+		candidates := make([]command.Candidate, len(found))
+		for n, at := range found {
+			ski, _ := list.List[at].SKI() // findAdministrators has computed it before
+			candidates[n] = command.Candidate{ID: workstation.ShortSKI(ski.String()), Name: list.List[at].Name}
+		}
+		return c.AmbiguousError(nameOrSKI, "administrator", candidates)
+	}
+	return nil
+}
+
+func removeAdministrator(list *order.Administrators, nameOrSKI string) {
+	if found, err := findAdministrators(list, nameOrSKI); err == nil && len(found) == 1 {
+		list.List = slices.Delete(list.List, found[0], found[0]+1)
+	}
 }
 
 // findAdministrators returns the positions in list of the administrators whose name is nameOrSKI,

@@ -29,9 +29,13 @@ func InitCommand(s command.Streams) *urfave.Command {
 			"create the master key. If the command was interrupted, run it again to continue.\n\n" +
 			"Install more administrators than must sign. Otherwise one lost signature key or password locks the instance forever. The command asks whether you want\n" +
 			"that, and --yes does not answer this question.\n\n" +
-			"Example:\n   TUMBLER_SIGKEY_PASSWORD=... tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 \\\n" +
+			"With --public-key and --order, each signature key stays on the workstation of its owner. Every administrator signs the file once\n" +
+			"(`tumbler tke order sign`), and `tumbler tke order submit` does the rest. Otherwise all keys are on this workstation.\n\n" +
+			"Examples:\n   tumbler tke auto-init --order setup.order --public-key LINE_OF_ALICE --public-key LINE_OF_BOB --public-key LINE_OF_CAROL\n" +
+			"   TUMBLER_SIGKEY_PASSWORD=... tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 \\\n" +
 			"     --administrators 3 --name Alice --name Bob --name Carol --fingerprints fingerprints.txt",
-		Flags: signing.SignFlags(
+		Flags: ceremony.OrderFlags(
+			command.ListFlag(signing.FlagPublicKey, "`LINE` that `tumbler tke sigkey-public` has printed for an administrator; repeat the flag for each one"),
 			command.StringFlag("signature-threshold", "how many administrators must sign an order: `NUMBER` from 1 to 8, at least 2 for dual control"),
 			command.StringFlag("revocation-threshold", "how many administrators must sign to remove an administrator: `NUMBER` from 1 to 8, at least 2 for dual control"),
 			command.StringFlag("administrators", "how many administrators there are: `NUMBER` from 1 to 8, more than must sign"),
@@ -46,6 +50,10 @@ func InitCommand(s command.Streams) *urfave.Command {
 }
 
 func initialize(ctx context.Context, c *ceremony.Ceremony) error {
+	given, err := givenAdministrators(c)
+	if err != nil {
+		return err
+	}
 	if err := c.Open(ctx); err != nil {
 		return err
 	}
@@ -65,6 +73,8 @@ func initialize(ctx context.Context, c *ceremony.Ceremony) error {
 			"The selected service instance is already initialized: nothing was changed.")
 	case open != nil:
 		return c.CheckNoActiveOrder()
+	case len(given) > 0:
+		return writeSetup(ctx, c, given)
 	}
 	digest, err := submitInit(ctx, c)
 	if err != nil {
@@ -119,38 +129,42 @@ func checkAdministrators(c *ceremony.Ceremony, state string) error {
 	return nil
 }
 
+// draftInit returns the order that creates the master key, without its administrators. It checks
+// the crypto units and their fingerprints.
+func draftInit(ctx context.Context, c *ceremony.Ceremony) (o order.Order, units ceremony.Units, err error) {
+	if err := c.WaitForUnits(ctx, c.CheckEveryMember); err != nil {
+		return o, nil, err
+	}
+	if o, err = c.Draft(order.Init); err != nil {
+		return o, nil, err
+	}
+	if o.Generator, err = ceremony.ChooseGenerator(c.Cluster); err != nil {
+		return o, nil, err
+	}
+	if units, err = c.ReadUnits(ctx, o.Units); err != nil {
+		return o, nil, err
+	}
+	for _, u := range units {
+		if err := u.CheckRole(); err != nil {
+			return o, nil, err
+		}
+		if u.Report.Registers != masterkey.Empty() {
+			return o, nil, fmt.Errorf("crypto unit %d has a master key already: zeroize it (`tumbler tke cryptounit-zeroize`), or remove its node from the cluster", u.Number)
+		}
+	}
+	return o, units, c.CheckOrderUnits(&o, units.Numbers()...)
+}
+
 // submitInit sets the administrators of every crypto unit, and submits the order that creates the
 // master key.
 func submitInit(ctx context.Context, c *ceremony.Ceremony) (digest string, err error) {
-	if err := c.WaitForUnits(ctx, c.CheckEveryMember); err != nil {
-		return "", err
-	}
-	o, err := c.Draft(order.Init)
-	if err != nil {
-		return "", err
-	}
-	if o.Generator, err = ceremony.ChooseGenerator(c.Cluster); err != nil {
-		return "", err
-	}
-	units, err := c.ReadUnits(ctx, o.Units)
+	o, units, err := draftInit(ctx, c)
 	if err != nil {
 		return "", err
 	}
 	var configured *ceremony.Unit // a crypto unit that already has administrators, for instance from an interrupted run
-	for n := range units {
-		u := &units[n]
-		if err := u.CheckRole(); err != nil {
-			return "", err
-		}
-		if u.Report.Registers != masterkey.Empty() {
-			return "", fmt.Errorf("crypto unit %d has a master key already: zeroize it (`tumbler tke cryptounit-zeroize`), or remove its node from the cluster", u.Number)
-		}
-		if configured == nil && !u.InImprintMode() {
-			configured = u
-		}
-	}
-	if err := c.CheckOrderUnits(&o, units.Numbers()...); err != nil {
-		return "", err
+	if at := slices.IndexFunc(units, func(u ceremony.Unit) bool { return !u.InImprintMode() }); at >= 0 {
+		configured = &units[at]
 	}
 	plan, err := planInit(c, configured)
 	if err != nil {

@@ -24,30 +24,39 @@ type initPlan struct {
 // this risk by accident.
 const flagAllMustSign = "all-administrators-must-sign"
 
-// planInit reads the thresholds and administrators from the flags, or asks for them. It creates
-// signature keys that are missing, after all other questions. configured is a crypto unit that
-// already has administrators, or nil. The plan must match them.
-func planInit(c *ceremony.Ceremony, configured *ceremony.Unit) (initPlan, error) {
-	var plan initPlan
-	var err error
+// askThresholds returns a plan without keys, and the number of administrators. It asks for that
+// number too if count is 0.
+func askThresholds(c *ceremony.Ceremony, count int) (plan initPlan, _ int, err error) {
 	if plan.signatureThreshold, err = askCount(c, "signature-threshold", "Enter the signature threshold value (1 to 8, at least 2 for dual control):"); err != nil {
-		return plan, err
+		return plan, 0, err
 	}
 	if plan.revocationThreshold, err = askCount(c, "revocation-threshold", "Enter the revocation signature threshold value (1 to 8, at least 2 for dual control):"); err != nil {
-		return plan, err
+		return plan, 0, err
 	}
-	count, err := askCount(c, "administrators", "Enter the number of administrators to install (1 to 8):")
-	if err != nil {
-		return plan, err
+	if count == 0 {
+		if count, err = askCount(c, "administrators", "Enter the number of administrators to install (1 to 8):"); err != nil {
+			return plan, 0, err
+		}
 	}
 	if threshold := max(plan.signatureThreshold, plan.revocationThreshold); count < threshold {
-		return plan, c.UsageErrorf("%s cannot give %d signatures: lower the threshold, or install more administrators", command.Plural(count, "administrator"), threshold)
+		return plan, 0, c.UsageErrorf("%s cannot give %d signatures: lower the threshold, or install more administrators", command.Plural(count, "administrator"), threshold)
 	}
 	if signrequest.AllMustSign(count, uint32(plan.signatureThreshold)) {
 		signrequest.WarnAllMustSign(c.HumanOutput())
 		if err := c.ConfirmWithFlag(flagAllMustSign, "Do you want only %s?", command.Plural(count, "administrator")); err != nil {
-			return plan, err
+			return plan, 0, err
 		}
+	}
+	return plan, count, nil
+}
+
+// planInit reads the thresholds and administrators from the flags, or asks for them. It creates
+// signature keys that are missing, after all other questions. configured is a crypto unit that
+// already has administrators, or nil. The plan must match them.
+func planInit(c *ceremony.Ceremony, configured *ceremony.Unit) (initPlan, error) {
+	plan, count, err := askThresholds(c, 0)
+	if err != nil {
+		return plan, err
 	}
 	store, err := c.KeyStore()
 	if err != nil {

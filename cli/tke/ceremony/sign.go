@@ -360,12 +360,18 @@ func SignUnitApproval(approval order.Approval, keys []signing.SignatureKey) ([]b
 // sign the list together with the identity of the crypto unit.
 func (c *Ceremony) SetAdministrators(ctx context.Context, unit order.UnitRef, list []byte, keys []signing.SignatureKey) error {
 	signed := order.SignedAdministrators{Administrators: list}
-	request := client.SetAdministratorsRequest{Administrators: list}
 	for _, key := range keys {
 		if err := signed.SignFor(unit.Identity, key); err != nil {
 			return err
 		}
 	}
+	return c.imprint(ctx, unit, signed)
+}
+
+// imprint gives a crypto unit in imprint mode a signed list of administrators.
+func (c *Ceremony) imprint(ctx context.Context, unit order.UnitRef, signed order.SignedAdministrators) error {
+	list := signed.Administrators
+	request := client.SetAdministratorsRequest{Administrators: list}
 	for _, signature := range signed.Signatures {
 		der, err := signature.Encode()
 		if err != nil {

@@ -129,6 +129,9 @@ func showAndSign(c *ceremony.Ceremony, r *signrequest.SigningRequest, name strin
 		return false, err
 	}
 	signed, err := c.SignMissing(r)
+	if signed > 0 && r.IsSetup() {
+		err = c.RememberSetup(r)
+	}
 	if signed == 0 && err == nil {
 		c.Infof("%s already has these signatures: nothing was signed.", name)
 	}
@@ -168,6 +171,8 @@ func submitRequest(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Sig
 		return err
 	}
 	switch {
+	case r.IsSetup():
+		return c.SubmitSetup(ctx, r)
 	case r.Intake != nil:
 		return c.SubmitIntake(ctx, r.Intake, ceremony.IntakeResult{})
 	case r.Revocation != nil:

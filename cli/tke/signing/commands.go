@@ -19,7 +19,7 @@ const (
 	messageKeyCreated = "A signature key was created."
 )
 
-// Commands returns `tke sigkeys`, `sigkey-add`, `sigkey-rm` and `sigkey-sel`.
+// Commands returns `tke sigkeys`, `sigkey-add`, `sigkey-public`, `sigkey-rm` and `sigkey-sel`.
 func Commands(s command.Streams) []*urfave.Command {
 	return []*urfave.Command{
 		{
@@ -41,6 +41,7 @@ func Commands(s command.Streams) []*urfave.Command {
 			}, CardFlags(), command.OutputFlags(), command.WorkstationFlags()),
 			Action: Action(s, sigKeyAdd),
 		},
+		publicKeyCommand(s),
 		{
 			Name:        "sigkey-rm",
 			Usage:       "Delete a signature key from this workstation",

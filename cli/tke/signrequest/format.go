@@ -25,6 +25,7 @@ func (r *SigningRequest) Show(w io.Writer) {
 		r.showApprovals(w)
 	}
 	ShowAdministrators(w, r.Administrators)
+	r.showSetup(w)
 	r.showRemovedKeys(w)
 	r.showSideEffects(w)
 	if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn {

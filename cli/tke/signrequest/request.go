@@ -30,6 +30,8 @@ type SigningRequest struct {
 	Approvals   []UnitApproval
 	// Later are the orders that follow Order, and are signed with it. Their file is wireOrdersFile.
 	Later []Step
+	// Imprints has the first administrators for each crypto unit of Order: see ForSetup.
+	Imprints []order.SignedAdministrators
 	// SignedRevocation and Revocation are nil unless the request is to revoke a certificate.
 	SignedRevocation *order.SignedRevocation
 	Revocation       *order.Revocation
@@ -104,6 +106,9 @@ func (r *SigningRequest) Step() order.Step { return r.Approvals[0].Approval.Step
 
 // RequiredSignatures returns how many administrators must sign.
 func (r *SigningRequest) RequiredSignatures() (int, error) {
+	if r.IsSetup() {
+		return len(r.Administrators.List), nil
+	}
 	if r.Revocation != nil || r.Intake != nil {
 		return int(r.Administrators.SignatureThreshold), nil
 	}
@@ -148,6 +153,9 @@ func (r *SigningRequest) MissingSignatures() (int, error) {
 
 // Sign adds the signature of one administrator.
 func (r *SigningRequest) Sign(by order.Signer) error {
+	if r.IsSetup() {
+		return r.signSetup(by)
+	}
 	if r.Intake != nil {
 		return r.Intake.Signed.Sign(by)
 	}
@@ -189,6 +197,9 @@ func (r *SigningRequest) Encode() ([]byte, error) {
 	list, err := r.Administrators.Encode()
 	if err != nil {
 		return nil, err
+	}
+	if r.IsSetup() {
+		return r.encodeSetup(list)
 	}
 	if r.Revocation != nil {
 		return r.encodeRevocation(list)
@@ -255,6 +266,10 @@ func decode(der []byte) (*SigningRequest, error) {
 	}
 	if len(der) > maxSize {
 		return nil, fmt.Errorf("the file has more than %d bytes", maxSize)
+	}
+	var setup wireSetupFile
+	if _, err := asn1.Unmarshal(der, &setup); err == nil && setup.Magic == setupMagic {
+		return decodeSetup(der, setup)
 	}
 	var w wireApprovals
 	if rest, err := asn1.Unmarshal(der, &w); err == nil && len(rest) == 0 && w.Magic == approvalsMagic {

@@ -54,7 +54,16 @@ func FuzzSigningRequest(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	for _, d := range []*SigningRequest{plain, step, units, revocation} {
+	first := o
+	first.Kind, first.CurrentPattern = order.Init, masterkey.Pattern{}
+	setup, err := ForSetup(first, list)
+	if err == nil {
+		err = setup.Sign(order.KeySigner{Key: key})
+	}
+	if err != nil {
+		f.Fatal(err)
+	}
+	for _, d := range []*SigningRequest{plain, step, units, revocation, setup} {
 		der, err := d.Encode()
 		if err != nil {
 			f.Fatal(err)

@@ -1,0 +1,106 @@
+package setup_test
+
+import (
+	"maps"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/harness"
+)
+
+// TestTheManualWithThreeWorkstations does every task of the administrators as the manual says.
+func TestTheManualWithThreeWorkstations(t *testing.T) {
+	level.CI(t)
+	harness.WithoutRaceDetector(t)
+	m := newTeam(t)
+	for _, heading := range []string{"1. Invite the nodes", "2. Set up each node", "Prepare the workstations", "Sign the set-up"} {
+		m.follow("operate/install.md", heading)
+	}
+	m.at("carol", "tumbler tke order submit setup.order", "has been initialized")
+	m.until("alice", "tumbler cluster status", "^HEALTHY")
+	m.at("alice", "tumbler kms key create --name orders --alias orders; echo a secret | tumbler kms key wrap orders --in - > wrapped")
+	m.endTask("the set-up", 3, "setup.order")
+
+	m.followText("alice$ tumbler tke standing-order create --every 90d --until 730d --keep 4\nbob$ tumbler tke order sign\n")
+	m.endTask("a standing order", 2)
+	schedule := m.schedule()
+
+	// The operational node gets another host, so the addresses of Bob and Carol are old.
+	m.lose("node-2")
+	m.followText("alice$ tumbler node replace node-2 --with node-4\nnode-4$ sudo tumbler setup node-2.invite\nbob$ tumbler tke order sign\n")
+	m.endTask("replacing an operational node", 2)
+	m.at("bob", "tumbler setup workstation; grep ADDRESS tumbler-cluster/env", m.host(1)+","+m.host(4)+","+m.host(3))
+
+	// Carol has not seen the first replacement, and Bob does not see this one.
+	m.lose("node-3")
+	m.followText("alice$ tumbler node replace node-3\nnode-3$ sudo tumbler setup node-3.invite\ncarol$ tumbler tke order sign\n")
+	m.endTask("replacing a recovery node", 2)
+	if now := m.schedule(); now != schedule {
+		t.Errorf("the replacements have changed the standing order from %s to %s", schedule, now)
+	}
+
+	m.followText("alice$ tumbler tke auto-mk-rotate\nbob$ tumbler tke order sign\n")
+	m.at("carol", "tumbler tke rotation watch", "Master key rotation successful")
+	m.at("carol", "tumbler tke rotation receipt --out receipt; tumbler tke rotation receipt --verify receipt", "by Alice, Bob")
+	m.endTask("a rotation", 2)
+
+	m.follow("administer/ceremonies.md", "Replacing an administrator")
+	m.fail(inDirectoryOf("bob", "tumbler tke order list"), "revoked")
+	m.endTask("a change of administrators", 2)
+
+	// The new cluster has a second recovery node, which must get the retired master key too.
+	m.at("alice", "tumbler cluster backup save --unit 3 ../backup; cp ../node-3/etc/sealing.key ../kept.key")
+	m.values["BACKUP"], m.values["KEPT_KEY"] = m.path("backup"), m.path("kept.key")
+	for _, machine := range []string{"node-1", "node-3", "node-4"} {
+		m.lose(machine)
+	}
+	m.follow("operate/backup-and-restore.md", "Restore with `tumbler setup`", "bob$", "dora$",
+		"new-2 --recovery new-3", "--recovery new-3 --recovery new-2", "--operational 2", "--recovery 2")
+	m.at("dora", "tumbler tke order submit restore.order.signed; tumbler tke retired-key list", " 2, 3 ")
+	m.at("carol", "tumbler tke cryptounit-compare", "configured the same")
+	m.endTask("a restore", 2, "restore.order", "restore.order.signed")
+}
+
+// schedule returns the times of the standing order, which must be in force.
+func (m *team) schedule() string {
+	m.t.Helper()
+	out := m.at("alice", "tumbler tke standing-order show --output json", `"in_force": true`)
+	m.t.Log(out)
+	return strings.Join(regexp.MustCompile(`"(interval_seconds|until|keep|next\w*)": .*`).FindAllString(out, -1), " ")
+}
+
+// until repeats a line until its output matches a pattern.
+func (m *team) until(who, line, pattern string) {
+	m.t.Helper()
+	last := ""
+	m.waitFor(line+" to print "+pattern, func() bool {
+		out, _ := m.shell(inDirectoryOf(who, line)).CombinedOutput()
+		if first, _, _ := strings.Cut(string(out), "\n"); first != last {
+			last = first
+			m.t.Logf("%s$ %s\n%s", who, line, out)
+		}
+		return regexp.MustCompile(pattern).Match(out)
+	})
+}
+
+// endTask checks that so many people have signed, each of them once, and that they have carried no
+// other orders than these. Every secret must be where it was made, and the cluster must work.
+func (m *team) endTask(name string, signers int, carried ...string) {
+	m.t.Helper()
+	if !slices.Equal(slices.Collect(maps.Values(m.signed)), slices.Repeat([]int{1}, signers)) || !slices.Equal(slices.Compact(m.carried), carried) {
+		m.t.Errorf("%s took the signatures %v, and the files %v", name, m.signed, m.carried)
+	}
+	m.signed, m.carried = map[string]int{}, nil
+	for path := range strings.FieldsSeq(m.run("find * -name data -prune -o -name backups -prune -o -name '*.sigkey' -print -o -name ca.key -print -o -name manager.key -print")) {
+		who, _, _ := strings.Cut(path, "/")
+		if isKey := filepath.Ext(path) == ".sigkey"; isKey && !strings.Contains(strings.ToLower(m.read(path)), `"name": "`+who+`"`) || !isKey && who != "alice" {
+			m.t.Errorf("after %s there is %s", name, path)
+		}
+	}
+	m.until("carol", "tumbler cluster status", "^HEALTHY: 3 of 3")
+	m.until("alice", unwrap, "^a secret")
+}
