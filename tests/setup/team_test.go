@@ -60,13 +60,8 @@ func (m *team) follow(page, heading string, replace ...string) {
 	if err != nil || !promptRegexp.MatchString(section) {
 		m.t.Fatalf("%s has no commands below %q: %v", page, heading, err)
 	}
-	m.followText(section)
-}
-
-func (m *team) followText(text string) {
-	m.t.Helper()
 	var steps []document.Step
-	for block := range strings.SplitSeq(text, "```") {
+	for block := range strings.SplitSeq(section, "```") {
 		if promptRegexp.MatchString(block) {
 			steps = append(steps, document.ParseSteps("```console\n"+promptRegexp.ReplaceAllString(strings.TrimSpace(block), "$$ $1 "))...)
 		}
