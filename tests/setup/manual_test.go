@@ -43,13 +43,16 @@ func TestTheManualWithThreeWorkstations(t *testing.T) {
 		t.Errorf("the replacements have changed the standing order from %s to %s", schedule, now)
 	}
 
-	m.follow("operate/rotation.md", "Rotate now")
+	m.follow("administer/signing.md", "Sign on your own workstation")
+	m.at("carol", "tumbler tke rotation watch")
 	m.at("carol", "tumbler tke rotation receipt --out receipt; tumbler tke rotation receipt --verify receipt", "by Alice, Bob")
 	m.endTask("a rotation", 2)
 
 	m.follow("administer/ceremonies.md", "Replacing an administrator")
 	m.fail(inDirectoryOf("bob", "tumbler tke order list"), "revoked")
-	m.endTask("a change of administrators", 2)
+	m.checkSignatures("a change of administrators", 2)
+	m.follow("operate/standing-orders.md", "Standing orders", "bob$", "dora$")
+	m.endTask("a standing order of the new administrators", 2)
 
 	// The new cluster has a second recovery node, which must get the retired master key too.
 	m.at("alice", "tumbler cluster backup save --unit 3 ../backup; cp ../node-3/etc/sealing.key ../kept.key")
@@ -60,8 +63,9 @@ func TestTheManualWithThreeWorkstations(t *testing.T) {
 	m.follow("operate/backup-and-restore.md", "Restore with `tumbler setup`", "bob$", "dora$",
 		"new-2 --recovery new-3", "--recovery new-3 --recovery new-2", "--operational 2", "--recovery 2")
 	m.at("dora", "tumbler tke order submit restore.order.signed; tumbler tke retired-key list", " 2, 3 ")
-	m.at("carol", "tumbler tke cryptounit-compare", "configured the same")
-	m.endTask("a restore", 2, "restore.order", "restore.order.signed")
+	m.checkSignatures("a restore", 2, "restore.order", "restore.order.signed")
+	m.follow("operate/standing-orders.md", "Standing orders", "bob$", "carol$")
+	m.endTask("a standing order of the new cluster", 2)
 }
 
 // schedule returns the times of the standing order, which must be in force.
@@ -85,9 +89,9 @@ func (m *team) until(who, line, pattern string) {
 	})
 }
 
-// endTask checks that so many people have signed, each of them once, and that they have carried no
-// other orders than these. Every secret must be where it was made, and the cluster must work.
-func (m *team) endTask(name string, signers int, carried ...string) {
+// checkSignatures checks that so many people have signed, each of them once, and that they have carried no
+// other orders than these. Every secret must be where it was made.
+func (m *team) checkSignatures(name string, signers int, carried ...string) {
 	m.t.Helper()
 	if !slices.Equal(slices.Collect(maps.Values(m.signed)), slices.Repeat([]int{1}, signers)) || !slices.Equal(slices.Compact(m.carried), carried) {
 		m.t.Errorf("%s took the signatures %v, and the files %v", name, m.signed, m.carried)
@@ -99,6 +103,12 @@ func (m *team) endTask(name string, signers int, carried ...string) {
 			m.t.Errorf("after %s there is %s", name, path)
 		}
 	}
+}
+
+// endTask calls checkSignatures, and waits until the cluster is healthy and unwraps the key.
+func (m *team) endTask(name string, signers int, carried ...string) {
+	m.t.Helper()
+	m.checkSignatures(name, signers, carried...)
 	m.until("carol", "tumbler cluster status", "^HEALTHY")
 	m.until("alice", unwrap, "^a secret")
 }

@@ -151,6 +151,12 @@ func TestOwnCA(t *testing.T) {
 	}
 	s.run(initialize)
 	s.fail("tumbler pki renew", "ask your own CA")
+
+	s.fail("tumbler setup invite-admin bob alice", "nothing was written")
+	s.fail("tumbler setup invite-admin bob; tumbler setup workstation tumbler-cluster/bob.workstation", "belongs to another person")
+	s.run("tumbler setup workstation tumbler-cluster/bob.workstation --dir bob", "client-bob.csr")
+	sign("bob/client-bob.csr", "bob/client-bob.pem", x509.ExtKeyUsageClientAuth)
+	s.run(". bob/env; tumbler setup workstation", "addresses of 2 nodes")
 }
 
 // newCA writes the certificate of a new CA to a file, and returns a function that signs a request.
