@@ -89,8 +89,8 @@ func (m *team) until(who, line, pattern string) {
 	})
 }
 
-// checkSignatures checks that so many people have signed, each of them once, and that they have carried no
-// other orders than these. Every secret must be where it was made.
+// checkSignatures checks that so many people have signed, each of them once, and that they have
+// carried no other orders than these. Every secret must be where it was made.
 func (m *team) checkSignatures(name string, signers int, carried ...string) {
 	m.t.Helper()
 	if !slices.Equal(slices.Collect(maps.Values(m.signed)), slices.Repeat([]int{1}, signers)) || !slices.Equal(slices.Compact(m.carried), carried) {
