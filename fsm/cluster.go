@@ -45,7 +45,8 @@ const AuthorityLevel = 9
 // IncrementLevel is the feature level from which backups have increments.
 const IncrementLevel = 10
 
-// ProposalLevel is the feature level from which the cluster collects signatures.
+// ProposalLevel is the feature level from which the cluster collects signatures, and remembers the
+// settings of its nodes.
 const ProposalLevel = 11
 
 // Bootstrap creates a cluster. It is the first command of the log.

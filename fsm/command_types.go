@@ -81,6 +81,8 @@ var commandTypes = [...]commandType{
 	63: {command: &PutProposal{}, level: ProposalLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
 	64: {command: &EndProposal{}, level: ProposalLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
 	65: {command: &NoteProposal{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
+	66: {command: &NoteSetting{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
+	67: {command: &AcceptGaps{}, level: ProposalLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

@@ -75,6 +75,8 @@ func sampleCommands() []sample {
 		}}},
 		{"6160e3d1116ef95e", &SetUnitDown{Unit: 52, Down: true, At: 53}},
 		{"a4e026ccbfd2dff9", &ReportStall{Order: digest, Stall: Stall{Cause: "c", Units: []uint32{1}, By: "b"}, Progress: 2, Expected: true, At: 3}},
+		{"163530d0e8d9774c", &NoteSetting{Setting: NodeSetting{ID: SettingID{1, "n"}, Role: RoleRecovery, Enrolled: 2, Values: []string{"k=v"}}, Replaces: 3}},
+		{"664a488c7a0638b9", &AcceptGaps{Forget: []SettingID{{1, "n"}}, StandingOrder: digest, OneDisk: Identity{2}}},
 		{"3e51af2f8d8a75d7", &DismissNotifications{Numbers: []uint64{54}, Through: 55}},
 		{"f9382bf5f4a65229", &AdvanceWebhook{Webhook: id, Taken: 56, At: 57}},
 		{"4d0392a801a916d0", &StartStandingRotation{At: 1}},

@@ -62,6 +62,7 @@ const (
 	prefixNotification byte = 'n' // number → Notification
 	prefixWebhook      byte = 'h' // id → WebhookPosition
 	prefixStall        byte = 'W' // nothing → ReportStall
+	prefixSetup        byte = 'V' // nothing → Setup
 
 	prefixRetirement byte = 'R' // nothing → Retirement
 	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing

@@ -124,6 +124,7 @@ var holeAdvice = []struct {
 	{[]byte{prefixCluster}, "data about the cluster", "it may get the feature level of this release"},
 	{[]byte{prefixRetirement, prefixLockout, prefixNewTag, prefixCleanup}, "steps after the last rotation", "repeat that rotation"},
 	{[]byte{prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit}, "orders, receipts and former crypto units", "keep the audit logs"},
+	{[]byte{prefixSetup}, "settings of nodes", "check the bucket, audit sinks and webhooks of each new node"},
 	{[]byte{prefixEncryptions, prefixBridgeUse}, "counts of the uses of keys", "they can be too low"},
 	{[]byte{prefixNotification, prefixWebhook}, "notifications", "webhooks can miss or repeat some"},
 }

@@ -35,6 +35,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 
 func (n *Node) runBackups(ctx context.Context) {
 	if n.backups != nil {
+		go n.watchBackupDisk(ctx)
 		n.backups.Run(ctx)
 	}
 }

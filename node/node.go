@@ -56,6 +56,8 @@ type Node struct {
 	unit          *cryptounit.Unit
 	audit         *audit.Log
 	auditSinks    *auditsink.Sinks
+	settings      []client.Setting // the result of Config.settings
+	hasOneDisk    atomic.Bool      // see client.NodeSetup.OneDisk
 	auditFiles    *auditsearch.Directory
 	sealer        *sealing.Sealer
 	store         *fsm.Store
@@ -179,7 +181,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	if _, err := config.CheckCertificate(); err != nil {
 		n.log.Warn("correct the certificate", "error", err)
 	}
-	n.backups = n.newBackupSchedule()
+	n.backups, n.settings = n.newBackupSchedule(), config.settings()
 	if n.unit, err = cryptounit.Open(cryptounit.Config{
 		Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: n.sealer, Now: n.clock.Now,
 		AllowSingleCustodian: config.AllowSingleCustodian, OwnClock: wallClock,
@@ -440,7 +442,7 @@ func (n *Node) start(ctx context.Context) {
 	for _, run := range []func(context.Context){
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
 		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.followProposals, n.countStuckKeys, n.watchFindings, n.watchSetAside, n.maintainKMIP,
+		n.followStandingOrder, n.followProposals, n.countStuckKeys, n.watchFindings, n.recordSettings, n.watchSetAside, n.maintainKMIP,
 	} {
 		n.work.Go(func() { run(ctx) })
 	}

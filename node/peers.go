@@ -215,6 +215,7 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	if view, err := n.store.View(); err == nil {
 		defer view.Close()
 		check.Undecryptable, _ = n.countDamagedBlobs(view)
+		check.Setup = n.setupReport(view)
 	}
 	return check
 }

@@ -38,7 +38,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 			out.Rotation = &rotation
 		}
 		out.Proposals = status.Proposals
-		out.StandingOrder, out.Unsaved = status.StandingOrder, status.Unsaved
+		out.StandingOrder, out.Unsaved, out.Margin = status.StandingOrder, status.Unsaved, status.Margin
 		out.Units = s.overviewUnits(v, rotation)
 		if out.Signatures, err = signatureThreshold(v.Cluster().Administrators); err != nil {
 			return err

@@ -95,7 +95,9 @@ func (s *Server) standingProblem(v *fsm.View) string {
 	if !v.CanCancelItself() && record.Due(now) && needsPerson {
 		return postponed
 	}
-	if standing.WaitsForProposal(v, now) == "" && !v.CanCancelItself() && now.Sub(record.Next()) > standing.Patience(record) {
+	// An order that replaces one with a longer interval can be due long before it was signed.
+	signed, _ := v.Order(record.Order) // the caller has read it
+	if standing.WaitsForProposal(v, now) == "" && !v.CanCancelItself() && min(now.Sub(record.Next()), now.Sub(signed.At.Time())) > standing.Patience(record) {
 		alive, other := s.aliveNodes(), "it cannot start: see `tumbler tke auto-mk-rotate --dry-run`, and the leader's log"
 		return cmp.Or(standing.Obstacle(v, func(unit uint32) bool { return alive[unit] }, now), postponed, other)
 	}

@@ -26,6 +26,7 @@ type Overview struct {
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
 	Proposals     []Proposal     `json:"proposals,omitempty"`      // the open ones
 	Unsaved       *Unsaved       `json:"unsaved,omitempty"`        // as in Status
+	Margin        *Margin        `json:"margin,omitempty"`         // as in Status
 
 	HeldBlobs    bool `json:"held_blobs,omitempty"`    // programs may hold blobs of GREP11
 	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // number of tokens

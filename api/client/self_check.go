@@ -29,6 +29,8 @@ type SelfCheck struct {
 	// earlier.
 	SetAside *SetAside `json:"set_aside,omitempty"`
 
+	Setup *NodeSetup `json:"setup,omitempty"` // nil: unknown
+
 	FIPS FIPS `json:"fips,omitzero"` // zero: unknown
 }
 

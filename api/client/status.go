@@ -24,6 +24,10 @@ type Status struct {
 	// cluster.
 	Advisories []string `json:"advisories,omitempty"`
 
+	Margin   *Margin   `json:"margin,omitempty"` // nil: the cluster serves no keys
+	Gaps     []Gap     `json:"gaps,omitempty"`
+	Settings []Setting `json:"settings,omitempty"` // what the cluster remembers, also of removed nodes
+
 	Certificates []NodeCertificate `json:"certificates,omitempty"`
 	Backups      []NodeBackups     `json:"backups,omitempty"` // of the members that have a schedule
 	Unsaved      *Unsaved          `json:"unsaved,omitempty"` // nil: no member is known to have a schedule

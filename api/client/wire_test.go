@@ -21,7 +21,7 @@ var update = flag.Bool("update", false, "write the golden files: a change in the
 func wireTypes() map[string]any {
 	return map[string]any{
 		"certificates": &Certificates{}, "revoke_request": &RevokeRequest{}, "revoke_result": &RevokeResult{},
-		"take_keys_request": &TakeKeysRequest{}, "taken_keys": &TakenKeys{},
+		"take_keys_request": &TakeKeysRequest{}, "taken_keys": &TakenKeys{}, "accept_request": &AcceptRequest{},
 		"status": &Status{}, "members": &Members{}, "bootstrapped": &BootstrapResult{}, "join_request": &JoinRequest{},
 		"remove_request": &RemoveMemberRequest{}, "transfer_request": &TransferLeaderRequest{}, "done": &Result{},
 		"digest_report": &DigestReport{}, "log": &Log{}, "tokens": &Tokens{}, "create_token_request": &CreateTokenRequest{},

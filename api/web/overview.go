@@ -45,6 +45,7 @@ type overviewBody struct {
 	History       []pastRotation
 	StandingOrder *client.StandingOrder
 	Unsaved       *client.Unsaved
+	Margin        *client.Margin
 	Notifications []theme.Notice
 	Attention     []warning
 }
@@ -115,7 +116,7 @@ const (
 func describe(o client.Overview, now time.Time) overviewBody {
 	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Attention: warnings(o.Warnings),
 		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
-	p.StandingOrder, p.Unsaved = o.StandingOrder, o.Unsaved
+	p.StandingOrder, p.Unsaved, p.Margin = o.StandingOrder, o.Unsaved, o.Margin
 	for _, r := range o.History {
 		p.History = append(p.History, newPastRotation(r))
 	}

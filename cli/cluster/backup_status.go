@@ -17,12 +17,9 @@ func showBackups(w io.Writer, status client.Status) {
 		command.PrintLine(w, "LAST GOOD BACKUP")
 	}
 	for _, b := range all {
-		text := "none yet"
-		switch {
-		case b.AgeSeconds != nil:
+		text := noBackupText(b, status)
+		if b.AgeSeconds != nil {
 			text = command.Sprintf("%s ago (%s)", formatAge(time.Duration(*b.AgeSeconds)*time.Second), command.FormatTime(b.Last)) + describeIncrements(b.Increments)
-		case b.Due.IsZero():
-			text += ": the first follows when the node has a master key"
 		}
 		if b.Overdue {
 			text += ", overdue"
@@ -39,7 +36,23 @@ func showBackups(w io.Writer, status client.Status) {
 			command.PrintFields(w, command.Sprintf("Bucket of node %d", b.Node), text)
 		}
 	}
-	if u := status.Unsaved; u != nil {
+	showUnsaved(w, status.Unsaved)
+}
+
+// noBackupText describes a schedule that reports no backup. A node that has just started reports
+// none until it has read its directory.
+func noBackupText(b client.NodeBackups, status client.Status) string {
+	switch {
+	case !b.Due.IsZero():
+		return "none yet"
+	case status.Cluster.Initialized || status.Node.Stale:
+		return "not known yet: the node is starting, or is new"
+	}
+	return "none yet: the first follows when the node has a master key"
+}
+
+func showUnsaved(w io.Writer, u *client.Unsaved) {
+	if u != nil {
 		command.PrintFields(w, "Keys in no backup", describeUnsaved(u.InNoBackup))
 		if u.InNoBucket != nil {
 			command.PrintFields(w, "Keys in no bucket", describeUnsaved(*u.InNoBucket))

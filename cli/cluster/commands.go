@@ -17,6 +17,8 @@ func Command(s command.Streams) *urfave.Command {
 			bootstrapCommand(s),
 			membersCommand(s),
 			statusCommand(s),
+			settingsCommand(s),
+			acceptGapsCommand(s),
 			joinCommand(s),
 			leaveCommand(s),
 			transferLeaderCommand(s),

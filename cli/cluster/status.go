@@ -28,7 +28,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 			"   3  degraded: it serves keys, with a node down or a warning\n" +
 			"   4  unavailable: the cluster serves no keys\n\n" +
 			"Example:\n   tumbler cluster status --address localhost:8443,localhost:8453",
-		Flags:  command.AdminFlags(),
+		Flags:  append([]urfave.Flag{command.BoolFlag("verbose", "show the nodes and all details, also if the cluster is healthy")}, command.AdminFlags()...),
 		Action: command.AdminAction(s, status),
 	}
 }
@@ -42,11 +42,18 @@ func status(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	r := newReport(survey)
+	if r.Verdict == healthy && !i.Bool("verbose") {
+		return i.PrintResult(r, r.printShort)
+	}
 	return cmp.Or(i.PrintResult(r, r.print), r.exit())
 }
 
 func (r report) print(w io.Writer) {
-	command.PrintLine(w, "%s: %s.\n", strings.ToUpper(r.Verdict), r.Summary)
+	command.PrintLine(w, "%s: %s.", strings.ToUpper(r.Verdict), r.Summary)
+	if r.Margin != nil && r.Margin.Failures == 0 {
+		command.PrintLine(w, "One more failure can stop the service.")
+	}
+	command.PrintLine(w, "")
 	if len(r.Members) > 0 {
 		t := command.NewTable("NODE", "ADDRESS", "ROLE", "RELEASE", "STATE")
 		for _, m := range r.Members {
@@ -55,6 +62,17 @@ func (r report) print(w io.Writer) {
 		t.Print(w)
 		command.PrintLine(w, "")
 	}
+	if r.printWarnings(w) {
+		command.PrintLine(w, "")
+	}
+	if r.Cluster.Bootstrapped {
+		r.printCluster(w)
+	}
+	printNode(w, r.Node)
+}
+
+// printWarnings prints the warnings and notes, and reports whether there are any.
+func (r report) printWarnings(w io.Writer) bool {
 	warnings := slices.Concat(r.Warnings, r.Advisories)
 	for _, warning := range warnings {
 		command.PrintWarning(w, "%s", warning)
@@ -64,13 +82,7 @@ func (r report) print(w io.Writer) {
 	if len(unerased) > 0 {
 		command.PrintWrapped(w, "NOTE: ", nodesAre(unerased, "running a program that does not erase keys from memory after use: ")[0]+node.ErasureAdvice())
 	}
-	if len(warnings)+len(unerased) > 0 {
-		command.PrintLine(w, "")
-	}
-	if r.Cluster.Bootstrapped {
-		r.printCluster(w)
-	}
-	printNode(w, r.Node)
+	return len(warnings)+len(unerased) > 0
 }
 
 // nodesWithoutErasure returns the nodes whose program does not erase keys from memory. They do not
@@ -91,12 +103,7 @@ func (r report) printCluster(w io.Writer) {
 	c := r.Cluster
 	command.PrintLine(w, "CLUSTER")
 	command.PrintFields(w, "Cluster", c.ID, "Incarnation", c.Incarnation, "Instance", c.Instance, "Feature level", c.FeatureLevel)
-	if c.Leader != 0 {
-		command.PrintFields(w, "Failures tolerated", toleratedFailures(r.Members))
-	}
-	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
-		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
-	}
+	r.printMarginAndUpgrade(w)
 	if c.Initialized {
 		first, second := command.SplitPattern(c.CurrentPattern)
 		command.PrintFields(w, "Current pattern", first)
@@ -163,25 +170,13 @@ func showFIPS(w io.Writer, members []client.Member) {
 	}
 }
 
-// toleratedFailures says how many more nodes can fail, whichever they are, so that a majority and
-// an operational node are left.
-func toleratedFailures(members []client.Member) string {
-	voters, alive, serving := 0, 0, 0
-	for _, m := range members {
-		if m.Voter {
-			voters++
-		}
-		if m.Voter && m.Alive {
-			alive++
-		}
-		if m.Ready && m.Role != "recovery" {
-			serving++
-		}
+func (r report) printMarginAndUpgrade(w io.Writer) {
+	if r.Margin != nil {
+		command.PrintFields(w, "Failures tolerated", r.Margin.Summary)
 	}
-	if spare := min(alive-(voters/2+1), serving-1); spare > 0 {
-		return fmt.Sprint(spare)
+	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
+		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
 	}
-	return "0: if one more node fails, the cluster may serve no keys"
 }
 
 // printNode prints the details of the node that answered.

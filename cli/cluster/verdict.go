@@ -9,6 +9,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/safeguard"
 )
 
 // The verdicts of `tumbler cluster status`.
@@ -50,6 +51,9 @@ func newReport(survey client.Survey) report {
 		}
 	}
 	r.Verdict, r.Summary = judge(r.Status)
+	if r.Margin = nil; r.Verdict != unavailable { // the survey knows more than one node, whose release may have no margin
+		r.Margin = safeguard.Margin(r.Members)
+	}
 	if o := r.Rotation; o != nil && o.Stall != nil && r.Verdict != unavailable {
 		r.Summary += ". The rotation waits for " + o.Stall.WaitsFor
 	}

@@ -307,6 +307,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	if cluster.CurrentPattern != "" {
 		next = append(next[:2], "    tumbler tke enroll", "    tumbler tke auto-recover")
 	}
+	next = append(next, d.oldSettings(ctx, admin, nodes)...)
 	return d.writeInvitations(i, toJoin(nodes, plans), next...)
 }
 

@@ -1,6 +1,5 @@
 # Alert rules for Prometheus. Each cluster is one job, whose name begins with "tumbler".
-# critical: programs cannot use keys, or the cluster loses its majority with one more failure; call
-# somebody.
+# critical: programs cannot use keys, or one more failure stops the service; call somebody.
 # warning: look at it on the same day.
 #
 # Rules about the whole cluster use only nodes that know a leader. A node that is cut off has an old
@@ -28,6 +27,30 @@ groups:
         annotations:
           summary: "{{ $labels.job }} stops if one more node fails"
           description: Stop no other node. Start those that `tumbler cluster status` shows as down, or replace them if they are lost (docs/operate/nodes.md).
+
+      - alert: TumblerLastServingNode
+        expr: max by (job) (tumbler_operational_units_ready == 1 and tumbler_operational_units > 1 and tumbler_has_leader == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Only one node of {{ $labels.job }} still serves keys"
+          description: Do not stop it. `tumbler cluster status` says what the other operational nodes need.
+
+      - alert: TumblerStandingOrderEnded
+        expr: max by (job) (tumbler_standing_order_ended == 1 and tumbler_has_leader == 1)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The master key of {{ $labels.job }} no longer rotates by itself"
+          description: Sign a new order with `tumbler tke standing-order create`. If the end is intended, run `tumbler cluster accept standing-order`.
+
+      - alert: TumblerSettingMissing
+        expr: max by (job, kind) (tumbler_settings_missing > 0 and on (job, instance) tumbler_has_leader == 1)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} lacks a setting that a node had: {{ $labels.kind }}"
+          description: "`tumbler cluster status` names the node, and says how to get the setting back, or how to accept its end."
 
       - alert: TumblerUnitMissing
         expr: max by (job, unit) (tumbler_unit_missing == 1 and on (job, instance) tumbler_has_leader == 1)

@@ -92,8 +92,16 @@ func TestAlertsOnARealCluster(t *testing.T) {
 			fmt.Sprintf("backup: {new_keys_within: 1s, bucket: {endpoint: %q, name: backups, credentials_file: missing}, ", receiver.URL), 1))
 		w.mustShow(w.use, "TumblerBackupNeedsAttention 2", "TumblerBucketFailing 2", "TumblerKeysUnsaved")
 		must(t, os.Remove(c.Path(cut)))
+		admin := c.Admin(1)
+		w.WaitFor("the cluster to remember the bucket", func() (bool, string) {
+			status, err := admin.Status(t.Context())
+			text := fmt.Sprint(status.Settings, err)
+			return strings.Contains(text, "s3://backups"), text
+		})
 		restartWith(config)
-		w.mustShow(w.use)
+		w.mustShow(w.use, "TumblerSettingMissing")
+		w.WaitForOutput("node 2 no longer has its bucket", "cluster", "status")
+		w.mustShow(func() { _, _ = c.Run("cluster", "accept", "bucket") }) // a node may still have the old report
 	})
 	w.testSingleNodes(t)
 	c.Sub("AuditSink", w.testAuditSink)
@@ -102,8 +110,9 @@ func TestAlertsOnARealCluster(t *testing.T) {
 	c.Sub("NodesFail", w.testNodesFail)
 	c.Sub("DamagedKey", w.testDamagedKey)
 	c.Sub("NoRecoveryUnit", func(*testing.T) {
+		c.MustRun("tke", "standing-order", "create", "--every", "90d", "--until", "730d", "--keep", "4", "--yes")
 		c.MustRun("tke", "unenroll", "--units", "3", "--yes")
-		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3")
+		w.mustShow(w.use, "TumblerNoRecoveryUnit", "TumblerNodeDown 3", "TumblerStandingOrderEnded")
 		w.WaitForOutput("the cluster has no recovery unit", "cluster", "status")
 	})
 	c.Sub("Dashboard", w.testDashboard)
@@ -142,7 +151,7 @@ func (w *watched) testSingleNodes(t *testing.T) {
 			func() { restartWith("transit", "keys: {max_master_key_age: 1s}\n"); w.WaitReady() }, func() { restartWith("keyfile", "") },
 			[]string{"TumblerMasterKeyTooOld", "TumblerSealingTokenDue 2"}},
 		{"AuditLog", func() { must(t, os.Rename(audit, audit+".away")); w.tryToCreateKey(t) }, func() { must(t, os.Rename(audit+".away", audit)) },
-			[]string{"TumblerAuditLogUnwritable 1", "TumblerNodeNotReady 1", "TumblerRequestsFail 1"}},
+			[]string{"TumblerAuditLogUnwritable 1", "TumblerNodeNotReady 1", "TumblerRequestsFail 1", "TumblerLastServingNode"}},
 		{"Clock", func() { w.SetClock(-time.Minute, 3) }, func() { w.SetClock(0, 3) },
 			[]string{"TumblerClockWrong 3"}},
 		{"CertificateFor20Days", func() { w.reissue(t, 2, 20*day) }, func() { w.reissue(t, 2, 40*day) },

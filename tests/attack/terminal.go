@@ -83,7 +83,7 @@ func hostileNode(ctx context.Context, t *target) (string, error) {
 	node.StartTLS()
 	defer node.Close()
 	shown := 0
-	for _, args := range []string{"cluster status", "cluster members", "cluster log dump", "cluster token list", "kms apikey list", "kms key list", "tke cryptounits", "tke rotation status", "tke rotation history"} {
+	for _, args := range []string{"cluster status", "cluster status --verbose", "cluster members", "cluster log dump", "cluster token list", "kms apikey list", "kms key list", "tke cryptounits", "tke rotation status", "tke rotation history"} {
 		out, _ := t.Command(ctx, append(strings.Fields(args), "--address", node.Listener.Addr().String())...).CombinedOutput() // the command may fail
 		if err := checkEscaped(out); err != nil {
 			return "tumbler " + args, err

@@ -68,7 +68,7 @@ func mustNotStart(t *testing.T, c *harness.Cluster, number uint32, message strin
 func waitForStatusText(c *harness.Cluster, number uint32, pattern string) {
 	c.WaitFor("the status to match "+pattern, func() (bool, string) {
 		c.Hangup(number)
-		out, _ := c.Run("cluster", "status")
+		out, _ := c.Run("cluster", "status", "--verbose")
 		return regexp.MustCompile(pattern).MatchString(strings.Join(strings.Fields(out), " ")), out
 	})
 }

@@ -41,6 +41,7 @@ func TestLifeOfACluster(t *testing.T) {
 	s.start("b")
 	joined := s.watch("b", "waiting for a member")
 	s.run("setup a - < tumbler-cluster/node-1.invite; setup c tumbler-cluster/node-3.invite; touch a/before-join-plan-removal")
+	s.run("echo 'audit_sinks: [{name: local, type: stdout}]' >> a/etc/node.yaml")
 	s.start("a")
 	joined()
 	s.kill("a")
@@ -52,6 +53,13 @@ func TestLifeOfACluster(t *testing.T) {
 	s.waitForMember("c", "Keep a copy of")
 	s.run(initialize)
 	s.run("tumbler kms key create --name orders --alias orders; echo a secret | tumbler kms key wrap orders --in - > wrapped")
+	waitForStatus := func(filter string) {
+		s.waitFor("the status to pass "+filter, func() bool {
+			return s.shell("(tumbler cluster status --output json || true) | "+filter).Run() == nil
+		})
+	}
+	waitForStatus("grep 'on one disk of node 3'")
+	waitForStatus("grep -c audit-sink:local | grep -x 2") // in the node's report, and in the state
 	s.run("for n in 1 2 3 4; do tumbler tke auto-mk-rotate --keynum 1; done") // afterwards the log is so long that a new node needs a snapshot
 
 	caKey, apiKey := strings.Split(s.read("tumbler-cluster/ca.key"), "\n")[1], strings.TrimSpace(s.read("tumbler-cluster/manager.key"))
@@ -73,7 +81,7 @@ func TestLifeOfACluster(t *testing.T) {
 	s.fail("tumbler setup invite "+s.host(1), "is a member of the cluster", "tumbler tke unenroll --units 1")
 	s.run("tumbler tke unenroll --units 1 --yes --keynum 1")
 	s.fail("tumbler setup invite --recovery "+s.host(1), "node 1 had the role operational")
-	s.run("tumbler setup invite "+s.host(1), "node-1.invite", "tumbler tke enroll")
+	s.run("tumbler setup invite "+s.host(1), "node-1.invite", "type: stdout", "tumbler tke enroll")
 	s.kill("a")
 	s.run("setup a tumbler-cluster/node-1.invite; touch a/before-snapshot-rename")
 	s.start("a")
@@ -83,6 +91,7 @@ func TestLifeOfACluster(t *testing.T) {
 	s.waitForMember("a", "tumbler tke enroll")
 	s.run(admit)
 	s.waitFor("the new node to serve", func() bool { return s.shell(unwrap+" --address "+s.host(1)).Run() == nil })
+	waitForStatus("grep 'node 1 no longer has its audit sink local'")
 
 	// The practice of a restore changes neither the addresses nor the certificates of the live
 	// cluster.
@@ -121,6 +130,7 @@ func TestLifeOfACluster(t *testing.T) {
 	s.run("tumbler setup invite --restore --practice --number 3 --recovery " + s.host(3))
 	s.run("setup e tumbler-cluster/practice/node-3.invite >/dev/null; setup e", "--practice --incarnation 3")
 	s.run("tumbler pki list", "practice")
+	waitForStatus("grep 'no node has the audit sink local that node 1 had'")
 	s.run("tumbler setup invite "+s.host(2), "node-2.invite")
 	s.run("setup b tumbler-cluster/node-2.invite")
 	s.start("b")

@@ -40,7 +40,7 @@ func TestSetupOffersTheTPM(t *testing.T) {
 	s.run(setup("a") + device + " --sealing tpm --spare-public-key spare.pub")
 	s.start("a")
 	s.waitForMember("a")
-	s.run("tumbler cluster status || true", "tpm, and the spare key")
+	s.run("tumbler cluster status --verbose || true", "tpm, and the spare key")
 
 	answer("b", "\n")
 	s.run("test -e b/etc/sealing.key")

@@ -96,9 +96,11 @@ type sink struct {
 	unconfirmed []progress // one for each batch that was sent, the oldest first
 	attempts    int        // failures since the last confirmation
 	lastError   string     // of these failures
+	firstFailed time.Time  // when the first of them happened
 
 	oldest         atomic.Pointer[time.Time] // time of the oldest line that is not confirmed, or nil
 	failures, gaps atomic.Uint64
+	failing        atomic.Int64 // Status.Failing
 }
 
 // Start starts a sink for each target.
@@ -147,6 +149,7 @@ func (s *Sinks) Close() {
 type Status struct {
 	Name     string
 	Lag      time.Duration // age of the oldest line that the receiver has not confirmed
+	Failing  time.Duration // from the first to the last failure since the last confirmation
 	Failures uint64        // since the start
 	Gaps     uint64        // how often lines were gone before they were sent, also before the start
 }
@@ -154,7 +157,7 @@ type Status struct {
 // Status returns the state of each sink. It waits neither for a receiver nor for the disk.
 func (s *Sinks) Status() (all []Status) {
 	for _, one := range s.all {
-		status := Status{Name: one.name, Failures: one.failures.Load(), Gaps: one.gaps.Load()}
+		status := Status{Name: one.name, Failures: one.failures.Load(), Gaps: one.gaps.Load(), Failing: time.Duration(one.failing.Load())}
 		if oldest := one.oldest.Load(); oldest != nil {
 			status.Lag = max(0, one.config.Now().Sub(*oldest))
 		}
@@ -240,6 +243,7 @@ func (s *sink) confirm(ctx context.Context) error {
 		s.log.Info("the receiver of an audit sink takes entries again")
 	}
 	s.attempts, s.lastError = 0, ""
+	s.failing.Store(0)
 	return nil
 }
 
@@ -248,7 +252,10 @@ func (s *sink) fail(err error) time.Duration {
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
 		err = fmt.Errorf("%w: name the CA of the receiver in audit_sinks.ca", err)
 	}
-	s.attempts++
+	if s.attempts++; s.attempts == 1 {
+		s.firstFailed = time.Now()
+	}
+	s.failing.Store(int64(time.Since(s.firstFailed)))
 	if err.Error() != s.lastError && s.attempts&(s.attempts-1) == 0 { // errors can differ only in a port, so log ever fewer of them
 		s.log.Warn("cannot send the audit log to a sink, will try again until its receiver has every entry", "error", err)
 		s.lastError = err.Error()

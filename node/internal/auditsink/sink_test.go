@@ -181,6 +181,7 @@ func TestHTTPDeliversEachLineAcrossFailuresAndRestarts(t *testing.T) {
 		}
 		n.waitFor("a failure", func() bool { return n.status().Failures > failures && n.status().Lag > 0 })
 	}
+	require.GreaterOrEqual(t, n.status().Failing, pollInterval)
 	n.stop()
 	n.sinks.running.Wait()
 	require.Contains(t, n.logged.String(), "redirects are not followed")

@@ -465,3 +465,41 @@ tests:
       - expr: count by (sink) (ALERTS{alertname="TumblerAuditSinkGap", alertstate="firing"})
         eval_time: 11m
         exp_samples: [{labels: '{sink="away"}', value: 1}]
+
+  - name: one of two operational nodes is left; another cluster has only one
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_operational_units_ready{job="left", instance="a"}', values: 1x9}
+      - {series: 'tumbler_operational_units{job="left", instance="a"}', values: 2x9}
+      - {series: 'tumbler_has_leader{job="left", instance="a"}', values: 1x9}
+      - {series: 'tumbler_operational_units_ready{job="small", instance="a"}', values: 1x9}
+      - {series: 'tumbler_operational_units{job="small", instance="a"}', values: 1x9}
+      - {series: 'tumbler_has_leader{job="small", instance="a"}', values: 1x9}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerLastServingNode", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerLastServingNode", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{job="left"}', value: 1}]
+
+  - name: a standing order and a bucket have ended; elsewhere only a node that is cut off thinks so
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_standing_order_ended{job="ended", instance="a"}', values: 1x70}
+      - {series: 'tumbler_settings_missing{job="ended", instance="a", kind="bucket"}', values: 1x70}
+      - {series: 'tumbler_settings_missing{job="ended", instance="a", kind="webhook"}', values: 0x70}
+      - {series: 'tumbler_has_leader{job="ended", instance="a"}', values: 1x70}
+      - {series: 'tumbler_standing_order_ended{job="split", instance="a"}', values: 1x70}
+      - {series: 'tumbler_settings_missing{job="split", instance="a", kind="bucket"}', values: 1x70}
+      - {series: 'tumbler_has_leader{job="split", instance="a"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerStandingOrderEnded", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{job="ended"}', value: 1}]
+      - expr: count by (job, kind) (ALERTS{alertname="TumblerSettingMissing", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{job="ended", kind="bucket"}', value: 1}]
