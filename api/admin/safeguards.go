@@ -20,7 +20,7 @@ func (s *Server) Margin(v *fsm.View) *client.Margin {
 }
 
 // addSafeguards adds the margin, the settings of the nodes and the gaps to a status.
-func addSafeguards(out *client.Status, v *fsm.View) {
+func (s *Server) addSafeguards(out *client.Status, v *fsm.View) {
 	if !out.Cluster.Initialized {
 		return
 	}
@@ -41,6 +41,9 @@ func addSafeguards(out *client.Status, v *fsm.View) {
 		out.Warnings = append(out.Warnings, "cannot read the settings of the nodes: "+err.Error())
 	}
 	for _, g := range gaps {
+		if g.Name == safeguard.StandingOrder && s.isStandingOrderPaused(v) {
+			continue
+		}
 		text := g.Problem + ": " + g.Advice
 		if v.Cluster().FeatureLevel >= fsm.ProposalLevel {
 			when := "If that is intended"

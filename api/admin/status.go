@@ -74,7 +74,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	s.addProposals(&out, v)
 	s.addSelfCheck(&out, v)
 	s.addUnsavedKeys(&out, v)
-	addSafeguards(&out, v)
+	s.addSafeguards(&out, v)
 	out.Warnings = append(out.Warnings, keyWarnings(v, out.Members)...)
 	if out.Cluster.Initialized && RecoveryUnits(v) == 0 {
 		out.Advisories = append(out.Advisories, noRecoveryUnit)

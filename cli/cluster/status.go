@@ -117,6 +117,7 @@ func (r report) printCluster(w io.Writer) {
 	if o := r.StandingOrder; o != nil {
 		command.PrintFields(w, "Standing order", o.Summary)
 	}
+	r.printProposals(w)
 	if blocked := r.Service.BlockedOperations; len(blocked) > 0 {
 		list := strings.Join(blocked, ", ")
 		if slices.Contains(blocked, "list") {
@@ -176,6 +177,12 @@ func (r report) printMarginAndUpgrade(w io.Writer) {
 	}
 	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
 		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
+	}
+}
+
+func (r report) printProposals(w io.Writer) {
+	if len(r.Proposals) > 0 {
+		command.PrintFields(w, "Proposals", fmt.Sprintf("%d open: see `tumbler tke order list`", len(r.Proposals)))
 	}
 }
 

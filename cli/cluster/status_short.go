@@ -30,7 +30,11 @@ func (r report) printShort(w io.Writer) {
 	}
 	command.PrintFields(w, "Current pattern", pattern, "Keys", command.FormatCount(c.Blobs.Total()))
 	if o := r.Rotation; o != nil {
-		command.PrintFields(w, fmt.Sprint("Rotation ", o.Number), fmt.Sprintf("%s, %.0f%%: see `tumbler tke rotation status`", o.State, o.Percent))
+		text := fmt.Sprintf("%s, %.0f%%", o.State, o.Percent)
+		if blocked := r.Service.BlockedOperations; len(blocked) > 0 {
+			text += "; it blocks " + strings.Join(blocked, ", ")
+		}
+		command.PrintFields(w, fmt.Sprint("Rotation ", o.Number), text)
 	} else if r.Retirement != nil {
 		command.PrintFields(w, "Old master key", r.Retirement.Summary)
 	}
@@ -39,9 +43,7 @@ func (r report) printShort(w io.Writer) {
 	}
 	command.PrintFields(w, "Last good backup", newestBackup(r.Status))
 	showUnsaved(w, r.Unsaved)
-	if blocked := r.Service.BlockedOperations; len(blocked) > 0 {
-		command.PrintFields(w, "Blocked operations", strings.Join(blocked, ", "))
-	} else {
+	if r.printProposals(w); len(r.Proposals) == 0 {
 		command.PrintLine(w, "For the nodes and all details, add --verbose.")
 	}
 	r.printWarnings(w)

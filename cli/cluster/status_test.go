@@ -44,9 +44,11 @@ func TestAHealthyStatusHasTwelveLines(t *testing.T) {
 	r.StandingOrder, r.Retirement = &client.StandingOrder{Summary: "s"}, &client.Retirement{Summary: "r"}
 	r.Backups, r.Unsaved = make([]client.NodeBackups, 2), &client.Unsaved{InNoBucket: &client.UnsavedKeys{}}
 	r.Service.BlockedOperations, r.Cluster.CurrentPattern = []string{"create"}, "33"
+	r.Proposals = make([]client.Proposal, 3)
 	var out strings.Builder
 	r.printShort(&out)
 	require.Equal(t, 12, strings.Count(out.String(), "\n"), out.String())
+	require.Contains(t, out.String(), "3 open")
 	r.print(&out)
 	require.NotContains(t, out.String(), "none yet", "these nodes have not read their directories")
 }

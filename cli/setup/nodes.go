@@ -13,6 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/nodesettings"
 	"tumbler/cli/pki"
 	"tumbler/cli/tke/auto"
 	"tumbler/cli/tke/ceremony"
@@ -171,6 +172,7 @@ func (n *nodeChange) replace(ctx context.Context) error {
 	case u.HasMasterKey() && (s == nil || s.InForce || s.Since.IsZero()): // otherwise this is the new node, and steps are left
 		return fmt.Errorf("node %d runs and has the master key, so nothing was changed. To replace it all the same, name another machine with --with", old.Number)
 	}
+	nodesettings.Print(ctx, n.Admin, n.HumanOutput(), old.Number)
 	return n.meet(ctx, m)
 }
 
