@@ -82,10 +82,12 @@ func newApp(s command.Streams) *urfave.App {
 		Name:  "tumbler",
 		Usage: "A key management service that can replace its master key",
 		Description: "A cluster of nodes serves keys. Administrators sign changes of its master key on their workstations.\n" +
-			"To create certificates for development, run `tumbler pki`; to create signature keys, run `tumbler tke sigkey-add`.\n\n" +
+			"To try Tumbler, run `tumbler dev`. To install a cluster, begin with `tumbler setup invite`. " +
+			"Both write a file env, which gives a shell the addresses and certificates.\n\n" +
 			"Examples:\n" +
-			"   export TUMBLER_ADDRESS=localhost:8443,localhost:8453 TUMBLER_CA=pki/ca.pem\n" +
-			"   export TUMBLER_CERT=pki/client-admin.pem TUMBLER_KEY=pki/client-admin.key CLOUDTKEFILES=~/tke\n" +
+			"   tumbler dev\n" +
+			"   tumbler setup invite node-1 node-2 --recovery node-3\n" +
+			"   tumbler kms key create orders\n" +
 			"   tumbler cluster status\n" +
 			"   tumbler tke auto-mk-rotate",
 		Writer:         s.Out,
@@ -97,25 +99,14 @@ func newApp(s command.Streams) *urfave.App {
 		// The library must not split values at commas. Invocation.CommaSeparated does that for the
 		// flags that allow it.
 		DisableSliceFlagSeparator: true,
-		Commands: slices.Concat([]*urfave.Command{
-			dev.Command(s),
-			setup.Command(s),
-			node.Command(s),
-			cluster.Command(s),
-			tke.Command(s),
-			kms.Command(s),
-			migrate.Command(s),
-			pkcs11.Command(s),
-			kmip.Command(s),
-			kubernetes.Command(s),
-		}, orchestrator.Commands(s), []*urfave.Command{
-			notifications.Command(s),
-			audit.Command(s),
-			pki.Command(s),
-			completionCommand(s),
-			manualCommand(s),
-			versionCommand(s),
-		}),
+		Commands: slices.Concat(
+			task("Get started", dev.Command(s), setup.Command(s)),
+			task("Use keys, and connect programs", kms.Command(s), pkcs11.Command(s), kmip.Command(s), kubernetes.Command(s), migrate.Command(s)),
+			task("Rotate the master key, and sign as an administrator", tke.Command(s)),
+			task("Watch, back up and repair a cluster", cluster.Command(s), node.Command(s), notifications.Command(s), audit.Command(s), pki.Command(s)),
+			task("Bring keys to other keystores", orchestrator.Commands(s)...),
+			task("Get help", completionCommand(s), manualCommand(s), versionCommand(s)),
+		),
 	}
 	app.Action = groupAction
 	app.OnUsageError = usageError
@@ -124,6 +115,14 @@ func newApp(s command.Streams) *urfave.App {
 	addAliases(app, s.Err)
 	setCommandDefaults(app.Commands)
 	return app
+}
+
+// task puts commands below a heading of the help.
+func task(heading string, commands ...*urfave.Command) []*urfave.Command {
+	for _, c := range commands {
+		c.Category = heading
+	}
+	return commands
 }
 
 // setCommandDefaults sets how commands and their subcommands report wrong flags. A command without

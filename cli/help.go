@@ -53,7 +53,7 @@ func printHelp(w io.Writer, c *urfave.Command) {
 	var commands, flags [][2]string
 	category := ""
 	for _, sub := range c.VisibleCommands() {
-		if sub.Category != category {
+		if sub.Category != category && sub.Category != "" { // the library's own "help" has none
 			category = sub.Category
 			commands = append(commands, [2]string{category + ":"})
 		}

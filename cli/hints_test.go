@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"net/http"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -17,6 +18,10 @@ func TestWordsOfOtherToolsLeadToTheCommand(t *testing.T) {
 	mustWrite(t, "r", "a receipt")
 	for args, want := range map[string]string{
 		"kms key describe orders":  "mean:\n  tumbler kms key show\n",
+		"tke rotation start":       "mean:\n  tumbler tke auto-mk-rotate\n",
+		"node list":                "mean:\n  tumbler cluster members\n",
+		"node ls --help":           "mean:\n  tumbler cluster members\n",
+		"kms key encrypt k --in -": "mean:\n  tumbler kms key wrap\n",
 		"kms key search":           "mean:\n  tumbler kms key list --search TEXT\n",
 		"kms key import":           "mean:\n  tumbler kms key create NAME --import FILE\n",
 		"kms key import --help":    "mean:\n  tumbler kms key create NAME --import FILE\n",
@@ -75,4 +80,40 @@ func TestUnwrapTakesTheJSONOfWrap(t *testing.T) {
 	wrapped := f.mustRun("data", "kms", "key", "wrap", "orders", "--in", "-", "--output", "json")
 	require.Equal(t, "data", f.mustRun(wrapped, "kms", "key", "unwrap", "orders"))
 	f.mustExit(command.ExitUsage, `"ciphertext"`, `{"error":{}}`, "kms", "key", "unwrap", "orders")
+}
+
+func TestEveryGuessLeadsToACommandThatExists(t *testing.T) {
+	f := newFakeNode(t)
+	above := map[string]string{"rotation": "tke ", "key": "kms ", "backup": "cluster "}
+	for _, task := range tasks {
+		f.mustPrint("tumbler "+task.command+" - ", "", strings.Fields(task.command+" --help")...)
+		for guess := range strings.SplitSeq(task.guesses, ", ") {
+			for _, typed := range []string{guess, above[strings.Fields(guess)[0]] + guess} {
+				f.mustExit(command.ExitUsage, "  tumbler "+task.command+"\n", "", strings.Fields(typed)...)
+			}
+		}
+	}
+}
+
+func TestTheHelpGoesByTask(t *testing.T) {
+	require.Regexp(t, `COMMANDS:\n Get started:\n +dev .*\n +setup `, newFakeNode(t).mustRun("", "--help"))
+	for _, c := range newApp(command.Streams{Env: func(string) string { return "" }}).VisibleCommands() {
+		require.NotEmpty(t, c.Category, c.Name)
+	}
+}
+
+// Requests and files have limits too, but data that fits those would be refused again.
+func TestTooMuchDataGetsTheLimitOfKeys(t *testing.T) {
+	parallel(t)
+	f, file := newFakeNode(t), filepath.Join(t.TempDir(), "data")
+	f.serveKMS()
+	for _, size := range []int{100_000, 2 << 20, 17 << 20} {
+		data := strings.Repeat("z", size)
+		mustWrite(t, file, data)
+		for _, args := range []string{"wrap orders --in", "unwrap orders --in", "rewrap orders --in", "create new --import-encoding raw --import"} {
+			for _, from := range []string{file, "-"} {
+				f.mustFail("at most 7,500", data, append(strings.Fields("kms key "+args), from)...)
+			}
+		}
+	}
 }

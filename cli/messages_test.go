@@ -42,3 +42,28 @@ func TestCommandsThatMessagesNameExist(t *testing.T) {
 		t.Errorf("found %d commands: %v", found, err)
 	}
 }
+
+// TestErrorsNameTheirLimit finds errors for callers that say "too large" or the like, and have no
+// number.
+func TestErrorsNameTheirLimit(t *testing.T) {
+	parallel(t)
+	tooMuch := regexp.MustCompile(`(WithDetail|UsageErrorf|addProblem|refuse)\(.*[Tt]oo (many|much|long|large|big|short|small|deep).*`)
+	number := regexp.MustCompile(`[0-9]|%[dv]|, limit\)`)
+	// The limit is that of an OpenID provider or of the caller, or depends on the other callers.
+	unknown := regexp.MustCompile(`your groups|this sign-in|the call took|from this adapter`)
+	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		text, err := os.ReadFile(path)
+		for line := range strings.Lines(string(text)) {
+			if strings.Contains(line, "oo ") && tooMuch.MatchString(line) && !number.MatchString(line) && !unknown.MatchString(line) {
+				t.Errorf("%s names no limit: %s", path, line)
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Error(err)
+	}
+}

@@ -28,6 +28,52 @@ var guesses = map[string][]string{
 	"verify": {"tumbler tke rotation receipt --verify FILE"},
 }
 
+// tasks has what people type for a task, and the command that does it. A guess is the unknown word,
+// alone or after its group. Alone, it counts only at the top level.
+var tasks = []struct{ guesses, command string }{
+	{"rotation start, rotation begin, rotation run, rotation create, rotation rotate, cluster rotate", "tke auto-mk-rotate"},
+	{"rotation stop, rotation abort", "tke rotation cancel"},
+	{"rotation stop", "tke rotation pause"},
+	{"rotation list", "tke rotation history"},
+	{"rotation schedule, tke schedule", "tke standing-order"},
+	{"nodes, node list, node show, cluster list, cluster nodes, cluster node", "cluster members"},
+	{"health, node status, node health, cluster health, cluster show", "cluster status"},
+	{"start, serve, server, node start", "node run"},
+	{"node delete, node rm, cluster remove", "node remove"},
+	{"start, demo", "dev"},
+	{"install, init, cluster create, cluster init", "setup invite"},
+	{"init, tke init, cluster init", "tke auto-init"},
+	{"tke recover", "tke auto-recover"},
+	{"tke units, tke list", "tke cryptounits"},
+	{"tke admins, tke administrators", "tke cryptounit-admins"},
+	{"tke zeroize", "tke cryptounit-zeroize"},
+	{"encrypt, kms encrypt, key encrypt", "kms key wrap"},
+	{"decrypt, kms decrypt, key decrypt", "kms key unwrap"},
+	{"key reencrypt", "kms key rewrap"},
+	{"key new, key add, key generate", "kms key create"},
+	{"keys list", "kms key list"},
+	{"backup create, backup now", "cluster backup save"},
+	{"cert, certs, certificates", "pki list"},
+}
+
+// commandsForTask returns the commands that a guess means. path has the words before the unknown
+// one, and after those that follow it.
+func commandsForTask(path []string, word string, after []string) (found []string) {
+	typed := []string{word}
+	if len(path) > 1 {
+		typed[0] = path[len(path)-1] + " " + word
+	}
+	if len(after) > 0 { // the unknown word may be a group from elsewhere
+		typed = append(typed, word+" "+after[0])
+	}
+	for _, t := range tasks {
+		if slices.ContainsFunc(strings.Split(t.guesses, ", "), func(g string) bool { return slices.Contains(typed, g) }) {
+			found = append(found, "tumbler "+t.command)
+		}
+	}
+	return found
+}
+
 // suggestFlag returns advice for the library's error about an unknown flag, or "".
 func suggestFlag(c *urfave.Context, err error) string {
 	switch strings.TrimPrefix(err.Error(), "flag provided but not defined: -") {
@@ -90,6 +136,9 @@ func suggestOtherGroup(app *urfave.App, args []string, err error) error {
 		})
 		if len(path) > 1 && len(inGroup) > 0 {
 			found = inGroup
+		}
+		if meant := commandsForTask(path, cmp.Or(synonyms[word], word), args[n+1:]); meant != nil {
+			found = meant
 		}
 		if len(found) == 0 {
 			break

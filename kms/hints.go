@@ -55,6 +55,29 @@ func (s *Service) Hints(ctx context.Context, caller Caller, action Action) (h Hi
 	return h
 }
 
+// KeyNames returns the names of the keys with these ids, as far as the caller may read their
+// metadata. Like Hints, it makes no entry in the audit log: call it within a request that has one.
+func (s *Service) KeyNames(ctx context.Context, caller Caller, ids []string) map[string]string {
+	c := &call{service: s, ctx: ctx, caller: caller}
+	defer c.end()
+	var err error
+	if c.view, err = s.cfg.Reader.LocalView(); err != nil || c.checkAccess(ActionMetadata) != nil {
+		return nil
+	}
+	names := map[string]string{}
+	for _, text := range ids {
+		id, isID := ParseID(text)
+		if !isID || names[text] != "" {
+			continue
+		}
+		key, err := c.lookupKey(text)
+		if err == nil && c.isAllowed(ActionMetadata, func(g fsm.Grant) bool { return grantCovers(g, id, key.Metadata.KeyRing) }) {
+			names[text] = key.Metadata.Name
+		}
+	}
+	return names
+}
+
 // hasKeys reports whether the index has a key in this key ring that is not deleted.
 func (c *call) hasKeys(ring string) (found bool) {
 	err := c.view.KeysInKeyRing(ring, func(_ fsm.ID, state State) (bool, error) {

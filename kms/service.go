@@ -33,7 +33,8 @@
 // who has no token yet. Before that they create the system internal keys, if they are missing.
 // IssuePersonSession does the same for a person whom the adapter has authenticated, and
 // IssueWorkloadToken for a workload. BeginKMIP is for clients without an API key. RevokeOwnToken
-// needs no role. Adapters call Authorize, IdentifyForAudit, MayDo and Hints besides the method that
+// needs no role. Adapters call Authorize, IdentifyForAudit, MayDo, Hints and KeyNames
+// besides the method that
 // does the work. The node itself calls TagGrant, EnsureSystemKeys, ReplaceOwnKeys,
 // KeysDueForRotation, RotateIfDue, KeysWithEndedTrims and RemoveTrimmedVersions.
 package kms

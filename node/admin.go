@@ -227,6 +227,7 @@ func (c adminCluster) Members() []client.Member {
 			SelfCheck: c.node.lastSelfCheck(m.Number),
 		}
 		if !m.Alive {
+			member.StartCommand = c.node.peers.startCommand(m.Number)
 			downFor := time.Since(m.LastAnswer)
 			member.Down = &client.Absence{Since: c.node.clock.NowOrMachineTime().Add(-downFor).UTC().Truncate(time.Second), Seconds: int64(downFor.Seconds()),
 				OrLonger: m.NeverAnswered}

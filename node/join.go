@@ -250,7 +250,7 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 		for _, address := range plan.Peers {
 			if n.cluster.IsMemberAt(ctx, address) {
 				return &joinProblem{rejected: true, reason: "this node's invitation creates a new cluster, but the node at " + address + " belongs to one already. " +
-					"To replace a lost node, remove it with `tumbler tke unenroll`, and write a new invitation with `tumbler setup invite`"}
+					"To replace a lost node, administrators run " + fmt.Sprintf("`tumbler node replace %d`", n.config.Number)}
 			}
 		}
 		if plan.Expired() {

@@ -30,6 +30,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/auditsearch"
 	"tumbler/internal/findings"
+	"tumbler/internal/installation"
 	"tumbler/internal/salvage"
 	"tumbler/keystore/endpoint"
 	"tumbler/kms"
@@ -154,6 +155,9 @@ func openLog(c Config, to io.Writer) *logqueue.Log {
 // reason to failed.
 func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
+	if err := config.CheckOwner(os.Geteuid()); err != nil {
+		return nil, err
+	}
 	if n.sealer, err = config.newSealer(n.waitForTransit(ctx, log.Named("sealing"))); err != nil {
 		return nil, err
 	}
@@ -193,7 +197,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 		return nil, errors.Join(err, n.unit.Close())
 	}
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
-		selfCheck: n.ownSelfCheck}
+		selfCheck: n.ownSelfCheck, installation: installation.Detect(config.file)}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = n.newWebhookSender()
 	n.startCheck = newStartCheck(config, n.unit)

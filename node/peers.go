@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
+	"tumbler/internal/installation"
 	"tumbler/node/internal/clock"
 )
 
@@ -53,6 +54,8 @@ type peerReport struct {
 
 	SelfCheck client.SelfCheck `json:"self_check"`
 
+	Installation installation.Installation `json:"installation,omitzero"`
+
 	sampledAt time.Time // when the node made the report, with a monotonic clock reading
 	old       bool      // the node has not answered the last call in time, so this is an earlier report
 }
@@ -75,6 +78,9 @@ type peerMonitor struct {
 	selfCheck      func() client.SelfCheck // Node.ownSelfCheck
 
 	selfChecks sync.Map // the last client.SelfCheck of each other member, by number. It stays when the member goes down
+
+	installation  installation.Installation // of this node
+	installations sync.Map                  // those of the other members, kept like selfChecks
 
 	asking sync.Mutex // locked while askAll asks the members
 
@@ -140,6 +146,7 @@ func (p *peerMonitor) storeReports(answers []answer) {
 			r.sampledAt = a.answeredAt
 			reports = append(reports, r)
 			p.selfChecks.Store(r.Number, r.SelfCheck)
+			p.installations.Store(r.Number, r.Installation)
 		}
 		last := slices.IndexFunc(p.reports, func(r peerReport) bool { return r.Number == a.node })
 		if errors.Is(a.err, context.DeadlineExceeded) && last >= 0 && time.Since(p.reports[last].sampledAt) < oldReportLifetime {
@@ -198,7 +205,7 @@ func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport,
 func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 	report := p.ownReport()
 	report.NotReady, report.KeyParts = p.notReadyReason(), keyParts(p.unit)
-	report.SelfCheck = p.selfCheck()
+	report.SelfCheck, report.Installation = p.selfCheck(), p.installation
 	return json.Marshal(report)
 }
 
@@ -292,4 +299,14 @@ func (p *peerMonitor) waitForTime(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// startCommand returns the command that starts a member on its machine.
+func (p *peerMonitor) startCommand(number uint32) string {
+	stored, _ := p.installations.Load(number)
+	its, _ := stored.(installation.Installation)
+	if its == (installation.Installation{}) {
+		its = p.installation.OfOthers()
+	}
+	return its.StartCommand(number)
 }

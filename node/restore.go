@@ -105,6 +105,9 @@ func (c Config) CheckRestoreComplete() error {
 // files of the only member, which can then be started like any other node. It connects to no other
 // node.
 func Restore(ctx context.Context, config Config, r RestoreOptions) (RestorePlan, error) {
+	if err := config.CheckOwner(config.restoringUser()); err != nil {
+		return RestorePlan{}, err
+	}
 	none := RestorePlan{}
 	a, err := backup.Open(r.BackupFile)
 	if err != nil {

@@ -92,7 +92,7 @@ func NeedsOperator(err error) bool {
 	return !sealing.IsTemporary(err) && slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
-		sealing.ErrPINRejected, salvage.ErrDamaged,
+		sealing.ErrPINRejected, salvage.ErrDamaged, errWrongUser,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }
 

@@ -196,7 +196,7 @@ func checkGroups(groups []string) error {
 // address is also probed.
 func (c *call) setCredentials(k *Keystore, credentials keystore.Credentials, isMoved bool) (err error) {
 	if len(credentials.ID) > 1024 || len(credentials.Secret) > 4096 || credentials.Secret == "" {
-		return kms.ErrInvalidField.WithDetail("the secret of the credentials is missing, or they are too long")
+		return kms.ErrInvalidField.WithDetail("the secret of the credentials is missing, or they are too long: the id can have 1024 bytes, and the secret 4096")
 	}
 	if !c.pinged {
 		if err := c.service.ping(c.ctx, pingQueue{k.Vault, true}, k.Connection, credentials, isMoved); err != nil {

@@ -3,6 +3,7 @@ package overload
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -106,7 +107,7 @@ func (r *RequestLimiter) begin(conn *Conn) (*Call, error) {
 	}
 	c.anonymous = true
 	if c.conn.anonymous.Add(1) > maxAnonymousRequests {
-		return c, c.reject()
+		return c, c.reject("a connection can have %d requests before its caller is known", maxAnonymousRequests)
 	}
 	return c, nil
 }
@@ -125,15 +126,15 @@ func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 		c.conn.SetCaller(caller)
 	}
 	if !c.all.bodies.Acquire(ctx, acquireTimeout, caller, cost.Body) {
-		return c.reject()
+		return c.reject("a node takes %d MiB of bodies"+shared, maxBodyBytes>>20)
 	}
 	c.body += cost.Body
 	if cost.LargeBody != 0 && !c.all.largeBodies.Acquire(ctx, acquireTimeout, caller, cost.LargeBody) {
-		return c.reject()
+		return c.reject("a node takes %d MiB of large bodies"+shared, maxLargeBodyBytes>>20)
 	}
 	c.largeBody += cost.LargeBody
 	if !c.all.heavy.Acquire(ctx, acquireTimeout, caller, cost.Heavy) {
-		return c.reject()
+		return c.reject("this node runs %d requests that read or create many records"+shared, c.all.heavy.size)
 	}
 	c.heavy += cost.Heavy
 	return nil
@@ -150,7 +151,7 @@ func (c *Call) AllowAnonymous() { c.public = true }
 // count counts the request as a running request of the caller.
 func (c *Call) count(caller string) error {
 	if !c.all.running.TryAcquire(caller, 1) {
-		return c.reject()
+		return c.reject("a node runs %d requests"+shared, maxRunning)
 	}
 	c.caller = caller
 	return nil
@@ -168,11 +169,14 @@ func (c *Call) uncount() {
 	}
 }
 
-// reject ends the call, and returns ErrBusy.
-func (c *Call) reject() error {
+// shared ends the text about a limit that is a Budget.
+const shared = ", and one caller gets at most half"
+
+// reject ends the call, and returns ErrBusy with a text about the limit that was reached.
+func (c *Call) reject(format string, limit int64) error {
 	c.End()
 	c.all.rejected.Add(1)
-	return ErrBusy
+	return fmt.Errorf("%w: "+format, ErrBusy, limit)
 }
 
 // End releases everything that the call uses. It may be called more than once.

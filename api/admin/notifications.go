@@ -193,7 +193,7 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		return fmt.Sprintf("Crypto unit %d cannot decrypt its copy of a key: check the disk of node %d. A crypto unit that has a good copy repairs this one",
 			n.Unit, n.Unit)
 	case fsm.UnitDown:
-		return fmt.Sprintf("Crypto unit %d is down: its node has not answered for 10 seconds", n.Unit)
+		return fmt.Sprintf("Crypto unit %d is down: its node has not answered for 10 seconds", n.Unit) + seeStatus
 	case fsm.UnitUp:
 		return fmt.Sprintf("Crypto unit %d answers again", n.Unit)
 	case fsm.UnitFenced:

@@ -54,7 +54,7 @@ func TestNotifications(t *testing.T) {
 11 info rewrap-complete: Rewrapped and verified: 9 keys. The rotation waits for an administrator's approval: ~tumbler tke rotation activate~
 12 warning rotation-cancelled: The master key rotation was cancelled: the current master key stays in use
 13 warning unit-fenced: Crypto unit 2 did not respond and was fenced. Start its node: it installs the current master key before it serves
-14 warning unit-down: Crypto unit 3 is down: its node has not answered for 10 seconds
+14 warning unit-down: Crypto unit 3 is down: its node has not answered for 10 seconds. ~tumbler cluster status~ shows how to start it
 15 info unit-up: Crypto unit 3 answers again
 `
 	if text := strings.ReplaceAll("\n"+lines(got.Notifications), "`", "~"); text != want {

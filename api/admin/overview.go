@@ -87,6 +87,7 @@ func (s *Server) overviewUnits(v *fsm.View, rotation client.RotationStatus) []cl
 		if at := slices.IndexFunc(members, func(m client.Member) bool { return m.Number == u.Number }); at >= 0 {
 			m := members[at]
 			one.Alive, one.Leader, one.NotReady, one.KeyParts = m.Alive, m.Leader, m.NotReady, append(one.KeyParts, m.KeyParts...)
+			one.StartCommand = m.StartCommand
 			one.Ready = m.Alive && m.NotReady == "" && hasLeader
 		}
 		out = append(out, one)

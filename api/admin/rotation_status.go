@@ -60,6 +60,9 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 		out.BlockedOperations = serviceStatus(v).BlockedOperations
 		report, _ := s.observeStall(v, out)
 		out.Stall = describeStall(report.Stall)
+		if report.Stall.Cause == client.StallUnitDown {
+			out.Stall.Advice += startAdvice(s.backend.Cluster.Members()...)
+		}
 		switch report.Stall.Cause {
 		case client.StallDisk:
 			out.WaitingFor = out.Stall.WaitsFor

@@ -246,7 +246,10 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 			text = fmt.Sprintf("node %d has not answered %s %s (%s)", m.Number, since, d.Since.Format(time.RFC3339), d.Duration())
 		}
 		if out.Cluster.Leader != 0 && !out.Node.Stale {
-			text += ": start it, or check its network. If it stops by itself, keep its disk, and read its log. If it is lost for good, see \"Add or replace a node\" in docs/operate/nodes.md"
+			text += ": start it, or check its network" + startAdvice(m) +
+				". If it stops by itself, keep its disk, and read its log. If it is lost for good, run " + lostNodeCommand(v, m.Number)
+		} else if strings.HasPrefix(out.Node.NotReady, client.ReasonNoLeader) { // otherwise a start may be wrong
+			text += startAdvice(m)
 		}
 		list = append(list, text)
 	}
@@ -254,7 +257,7 @@ func clusterWarnings(out client.Status, v *fsm.View) []string {
 		isMember := slices.ContainsFunc(out.Members, func(m client.Member) bool { return m.Number == u.Number })
 		if u.IsEnrolled() && !isMember && out.Cluster.Leader != 0 && !out.Node.Stale {
 			list = append(list, fmt.Sprintf("crypto unit %d belongs to the instance, but its node is not a member, so no rotation can start: let the node join again. "+
-				"If the unit is lost, remove it with `tumbler tke unenroll --units %d`", u.Number, u.Number))
+				"If the unit is lost, run `tumbler node replace %[1]d`, or remove it with `tumbler tke unenroll --units %[1]d`", u.Number))
 		}
 		if u.IsFenced() {
 			list = append(list, fmt.Sprintf("crypto unit %d is fenced: it did not confirm the end of a rotation in time, "+

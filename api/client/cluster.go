@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -43,7 +44,20 @@ type Member struct {
 	// all of them.
 	KeyParts []KeyPart `json:"key_parts,omitempty"`
 
+	// StartCommand starts a member that is not alive, on its machine.
+	StartCommand string `json:"start_command,omitempty"`
+
 	SelfCheck
+}
+
+// StartAdvice returns a sentence without its full stop, which says how and where to start a member.
+// It returns "" if the member runs, or the command is unknown.
+func (m Member) StartAdvice() string {
+	if m.StartCommand == "" || m.LostLog {
+		return ""
+	}
+	host, _, _ := net.SplitHostPort(m.Address) // the address of a member is valid
+	return fmt.Sprintf("For node %d, run `%s` on %s", m.Number, m.StartCommand, host)
 }
 
 // Absence says since when a member does not answer. It is exact to about ten seconds.

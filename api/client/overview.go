@@ -86,6 +86,8 @@ type OverviewUnit struct {
 	Fenced   bool   `json:"fenced"`
 	NotReady string `json:"not_ready,omitempty"` // why a node that answers is not ready
 
+	StartCommand string `json:"start_command,omitempty"` // see Member.StartCommand
+
 	Registers Registers `json:"registers"` // after the unit's last statement or report
 	KeyParts  []KeyPart `json:"key_parts"` // parts of a new master key that the unit keeps until it has all of them
 }

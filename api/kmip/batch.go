@@ -198,7 +198,7 @@ func (b *batch) run(entry *audit.Call, request kmipstore.Request) (_ ttlv.Item, 
 	if b.busy != nil {
 		request.Refusal = errBusy
 	} else if b.ctx.Err() != nil {
-		request.Refusal = kms.ErrUnavailable.WithDetail("the batch took too long")
+		request.Refusal = kms.ErrUnavailable.WithDetail("the batch took too long: the limit is %v", b.timeout)
 	}
 	caller := kms.Caller{CorrelationID: b.correlation, RemoteAddr: entry.Address}
 	payload, err := b.store.Do(audit.WithCall(b.ctx, entry), caller, b.client, request)

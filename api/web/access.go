@@ -100,12 +100,16 @@ func choose[T any](p *accessPage, all []T, text func(T) string) []T {
 	return found[first:end]
 }
 
-func roleTexts(grants []fsm.Grant, now time.Time) (all []roleText) {
+func (s *Server) roleTexts(r *request, grants []fsm.Grant) (all []roleText) {
 	for _, g := range grants {
 		until := when(g.Expires != 0, ", until "+theme.Moment(g.Expires.Time()))
-		expired := g.Expires != 0 && !now.Before(g.Expires.Time())
+		expired := g.Expires != 0 && !s.now().Before(g.Expires.Time())
 		g.Expires = 0
 		resource := when(g == fsm.Grant{Role: g.Role}, " of the instance")
+		if id := kms.FormatID(g.Key); g.Key != (fsm.ID{}) {
+			name := s.Service.KeyNames(r.Context(), r.caller, []string{id})[id]
+			resource = when(name != "", " ("+name+")")
+		}
 		all = append(all, roleText{kms.FormatGrants([]fsm.Grant{g}) + resource + until, expired})
 	}
 	return all
@@ -119,7 +123,7 @@ func (s *Server) showAPIKeys(w http.ResponseWriter, r *request) error {
 	p.describe(len(p.keys), "API key", "An API key has roles. Its secret gives them to a program or a person, and a sign-in rule gives them to a workload.")
 	p.Main = p.add("create-api-key", "", "role", string(kms.RoleReader))
 	for _, k := range choose(p, p.keys, func(k kms.APIKey) string { return k.Name + " " + kms.FormatID(k.ID) + " " + kms.FormatGrants(k.Grants) }) {
-		row := apiKeyRow{ID: kms.FormatID(k.ID), Name: k.Name, LastUsed: theme.Ago(k.LastUsed, s.now()), Roles: roleTexts(k.Grants, s.now())}
+		row := apiKeyRow{ID: kms.FormatID(k.ID), Name: k.Name, LastUsed: theme.Ago(k.LastUsed, s.now()), Roles: s.roleTexts(r, k.Grants)}
 		row.IsOwn = row.ID == r.apiKeyID
 		fields := []string{"name", k.Name, "api-key", row.ID, "own", when(row.IsOwn, "yes")}
 		row.Revoke, row.Delete = p.add("revoke-tokens", "", fields...).about(k.Name), p.add("delete-api-key", "", fields...).about(k.Name)
@@ -181,7 +185,7 @@ func (s *Server) createAPIKey(w http.ResponseWriter, r *request) error {
 	}
 	page.heading = heading{Path: "API keys", PathURL: apiKeysPath, Headline: "Copy the secret of " + record.Name + " now",
 		Text: "Tumbler keeps only a hash of it, and cannot show it again. Workloads that use a sign-in rule do not need it."}
-	return s.show(w, r, "api-key-secret", secretPage{page, kms.FormatID(record.ID), secret, roleTexts(record.Grants, s.now())})
+	return s.show(w, r, "api-key-secret", secretPage{page, kms.FormatID(record.ID), secret, s.roleTexts(r, record.Grants)})
 }
 
 func (s *Server) deleteAPIKey(w http.ResponseWriter, r *request) error {

@@ -31,6 +31,7 @@ type auditPage struct {
 	Filter   url.Values // only the fields that are not empty
 	Problem  string     // why the filter is not valid
 	Entries  []auditsearch.Entry
+	KeyNames map[string]string // by id
 	Missing  []client.AuditNodeNote
 	Notes    []client.AuditNodeNote
 	Newest   string // URL of the first page; "": this is it
@@ -114,6 +115,13 @@ func (p *auditPage) search(cursor string) (err error) {
 	p.Newest = when(cursor != "", strings.TrimSuffix(auditPath+"?"+f.Encode(), "?"))
 	p.Older = when(found.More, p.With("cursor", found.Cursor))
 	p.Entries, err = auditsearch.Decode(found.Entries)
+	var ids []string
+	for _, e := range p.Entries {
+		if e.Call != nil {
+			ids = append(ids, e.Call.Key)
+		}
+	}
+	p.KeyNames = p.s.Service.KeyNames(p.r.Context(), p.r.caller, ids)
 	return err
 }
 

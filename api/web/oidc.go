@@ -181,7 +181,7 @@ type discovery struct {
 func (p *openIDProvider) begin(r *request) (d discovery, end func(), err error) {
 	network := overload.NetworkOf(r.RemoteAddr)
 	if !p.calls.TryAcquire(network, 1) {
-		return d, func() {}, kms.ErrTooManyRequests.WithDetail("Too many people are signing in. Try again in a moment.")
+		return d, func() {}, kms.ErrTooManyRequests.WithDetail("Too many people are signing in: a node takes %d at once, and half of that from one network. Try again in a moment.", maxProviderCalls)
 	}
 	end = func() { p.calls.Release(network, 1) }
 	if d, err = p.discover(r.Context()); err != nil {

@@ -1,6 +1,7 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"html/template"
@@ -107,10 +108,18 @@ func (s *Server) now() time.Time {
 	return time.Now()
 }
 
-const (
-	onWorkstation = "Run this on an administrator’s workstation"
-	startNode     = "tumbler node run --config /etc/tumbler/node.yaml"
-)
+const onWorkstation = "Run this on an administrator’s workstation"
+
+// startCommands returns the command that starts the node of each unit. then ends their texts.
+func startCommands(o client.Overview, units []uint32, then string) (all []theme.Command) {
+	for _, u := range o.Units {
+		if slices.Contains(units, u.Number) {
+			all = append(all, theme.Command{Heading: fmt.Sprintf("Start unit %d", u.Number), Text: "Run this for " + place(u) + "." + then,
+				Command: cmp.Or(u.StartCommand, "tumbler node run --config FILE")})
+		}
+	}
+	return all
+}
 
 // describe returns what the overview shows. The most important condition decides the headline.
 func describe(o client.Overview, now time.Time) overviewBody {
@@ -181,24 +190,24 @@ func describeNoLeader(o client.Overview) (heading, *theme.Commands) {
 		out.Text = "More than half of the nodes answer. They choose a leader within seconds. Until then no application can use keys."
 		return out, nil
 	}
-	var places []string
+	var down []uint32
 	for _, u := range o.Units {
 		if !u.Alive {
-			places = append(places, place(u))
+			down = append(down, u.Number)
 		}
 	}
-	if places == nil {
+	if down == nil {
 		return out, nil
 	}
-	return out, &theme.Commands{Where: "Start the nodes that are down", Items: []theme.Command{{Heading: "Start a node", Text: "Run this for " + theme.List(places) + ".", Command: startNode}}}
+	return out, &theme.Commands{Where: "Start the nodes that are down", Items: startCommands(o, down, "")}
 }
 
-// place names a unit with its location.
+// place names a unit with its host.
 func place(u client.OverviewUnit) string {
-	if u.Location == "" {
+	if theme.Place(u) == "" {
 		return fmt.Sprintf("unit %d", u.Number)
 	}
-	return fmt.Sprintf("unit %d (%s)", u.Number, u.Location)
+	return fmt.Sprintf("unit %d (%s)", u.Number, theme.Place(u))
 }
 
 // describeUnits describes a cluster in which no order is open.
@@ -277,11 +286,12 @@ func numbers(units []uint32) string {
 // describeDown describes a cluster in which crypto units do not answer.
 func describeDown(o client.Overview, down []uint32, serve string) (heading, *theme.Commands) {
 	out := heading{Headline: fmt.Sprintf("Crypto %s %s down; %s", theme.UnitNames(down), isOrAre(down), serve)}
-	var places []string
+	items := startCommands(o, down, " The current master key then comes by itself.")
 	var fenced []uint32
 	for _, u := range o.Units {
 		if slices.Contains(down, u.Number) {
-			places = append(places, place(u))
+			items = append(items, theme.Command{Heading: fmt.Sprintf("Or replace node %d, if its machine is lost", u.Number),
+				Text: onWorkstation + ". " + signers(o) + ".", Command: fmt.Sprintf("tumbler node replace %d", u.Number)})
 			if u.Fenced {
 				fenced = append(fenced, u.Number)
 			}
@@ -292,10 +302,7 @@ func describeDown(o client.Overview, down []uint32, serve string) (heading, *the
 		out.Text = fmt.Sprintf("The last rotation ended without %s. Fenced crypto units serve no keys until they have caught up. The next rotation has to wait for that.",
 			theme.UnitNames(fenced))
 	}
-	return out, &theme.Commands{Where: fmt.Sprintf("Bring %s back, or remove what is lost", theme.UnitNames(down)), Items: []theme.Command{
-		{Heading: "Start the node again", Text: "Run this for " + theme.List(places) + ". The current master key then comes by itself.", Command: startNode},
-		{Heading: "Or remove the crypto unit, if the machine is lost", Text: onWorkstation + ". " + signers(o) + ".", Command: "tumbler tke unenroll --units " + numbers(down)},
-	}}
+	return out, &theme.Commands{Where: fmt.Sprintf("Bring %s back, or replace what is lost", theme.UnitNames(down)), Items: items}
 }
 
 // signers says how many administrators sign an order.

@@ -35,9 +35,9 @@ func TestHeadlines(t *testing.T) {
 		"The cluster has no leader | 1 of 3 nodes answer, and more than half must run | tumbler node run": func(o *client.Overview) {
 			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive = 0, 1, false
 		},
-		"The cluster has no leader | They choose a leader within seconds":                                                                                         func(o *client.Overview) { o.Cluster.Leader = 0 },
-		"Crypto unit 2 is down; unit 1 serves all keys | The last rotation ended without unit 2. | Run this for unit 2 (fra-2). | tumbler tke unenroll --units 2": func(o *client.Overview) { o.Units[1].Alive, o.Units[1].Fenced = false, true },
-		"Crypto units 1 and 2 are down; no unit serves keys | tumbler tke unenroll --units 1,2":                                                                   func(o *client.Overview) { o.Units[0].Alive, o.Units[1].Alive = false, false },
+		"The cluster has no leader | They choose a leader within seconds":                                                                                 func(o *client.Overview) { o.Cluster.Leader = 0 },
+		"Crypto unit 2 is down; unit 1 serves all keys | The last rotation ended without unit 2. | Run this for unit 2 (fra-2). | tumbler node replace 2": func(o *client.Overview) { o.Units[1].Alive, o.Units[1].Fenced = false, true },
+		"Crypto units 1 and 2 are down; no unit serves keys | tumbler node replace 1 | tumbler node replace 2":                                            func(o *client.Overview) { o.Units[0].Alive, o.Units[1].Alive = false, false },
 		"The cluster has no leader | 1 of 3 nodes answer | tumbler node run": func(o *client.Overview) { // it may have missed the first master key
 			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive, o.Cluster.Initialized = 0, 1, false, false
 		},

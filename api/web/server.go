@@ -289,7 +289,7 @@ func (r *request) readForm() error {
 	if err := r.ParseForm(); err != nil {
 		var large *http.MaxBytesError
 		if errors.As(err, &large) {
-			return kms.ErrBodyTooLarge.WithDetail("the form is too large")
+			return kms.ErrBodyTooLarge.WithDetail("the form is too large: the limit is %d bytes", large.Limit)
 		}
 		return kms.ErrBadBody.WithDetail("the form did not arrive completely").WithCause(err)
 	}

@@ -5,6 +5,7 @@ import (
 	"regexp"
 
 	"tumbler/api/client"
+	"tumbler/api/web/theme"
 	"tumbler/kms"
 )
 
@@ -16,14 +17,19 @@ type side struct {
 	EP11Keys                   uint64 // the keys in PKCS #11 tokens; 0 as for Keys
 	KMIPObjects                uint64 // those that are not destroyed
 	Node                       client.NodeStatus
-	OnlyKeys                   bool    // the caller may not see the cluster
-	NoKeys, NoVaults, NoTokens bool    // the caller has no role for any of them
-	NoKMIP                     bool    // the caller has no role for KMIP adapters
-	Viewer                     *viewer // nil: the page is for everybody
+	Places                     map[uint32]string // host and location of each node
+	OnlyKeys                   bool              // the caller may not see the cluster
+	NoKeys, NoVaults, NoTokens bool              // the caller has no role for any of them
+	NoKMIP                     bool              // the caller has no role for KMIP adapters
+	Viewer                     *viewer           // nil: the page is for everybody
 }
 
 func newSide(section string, o client.Overview) side {
-	return side{Section: section, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, KMIPObjects: o.KMIPObjects, Node: o.Node}
+	places := map[uint32]string{}
+	for _, u := range o.Units {
+		places[u.Number] = theme.Place(u)
+	}
+	return side{Section: section, Places: places, HasMasterKey: o.Cluster.Initialized, Keys: o.Keys, EP11Keys: o.Cluster.Blobs.EP11, KMIPObjects: o.KMIPObjects, Node: o.Node}
 }
 
 // viewer is whoever has signed in.

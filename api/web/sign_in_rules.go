@@ -43,7 +43,7 @@ func (s *Server) showRules(w http.ResponseWriter, r *request) error {
 	}
 	for _, one := range choose(p, all, text) {
 		key := p.apiKey(one.Rule.APIKey)
-		p.Rules = append(p.Rules, ruleRow{one.Rule, one.Name, key.Name, roleTexts(key.Grants, s.now()), p.add("delete-rule", "", "name", one.Name).about(one.Name)})
+		p.Rules = append(p.Rules, ruleRow{one.Rule, one.Name, key.Name, s.roleTexts(r, key.Grants), p.add("delete-rule", "", "name", one.Name).about(one.Name)})
 	}
 	return s.show(w, r, "sign-in-rules", p)
 }

@@ -21,7 +21,7 @@ func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 	case client.StallBlocked:
 		return describeBlocked(o, r)
 	case client.StallUnitDown:
-		return describeAwaitedUnits(r, out)
+		return describeAwaitedUnits(o, r, out)
 	case client.StallActivation:
 		return describeRewrapped(r, out), nil
 	case client.StallPaused:
@@ -49,15 +49,13 @@ func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 }
 
 // describeAwaitedUnits describes an order that waits for crypto units that are down.
-func describeAwaitedUnits(r client.RotationStatus, out heading) (heading, *theme.Commands) {
+func describeAwaitedUnits(o client.Overview, r client.RotationStatus, out heading) (heading, *theme.Commands) {
 	down := r.Stall.Units
 	waits := fmt.Sprintf(" waits for crypto %s, which %s down", theme.UnitNames(down), isOrAre(down))
-	commands := &theme.Commands{Where: "Every crypto unit must confirm this step", Items: []theme.Command{{
-		Heading: "Start " + theme.UnitNames(down), Command: startNode,
-		Text: "Run this on the machine of each node that is down."}}}
+	commands := &theme.Commands{Where: "Every crypto unit must confirm this step", Items: startCommands(o, down, "")}
 	if r.State == client.StateActivating || r.State == client.StateCancelling {
 		out.Headline = "The end of the rotation" + waits
-		commands.Items[0].Text += " Otherwise the rotation ends without it after `timeouts.fence`."
+		commands.Items = startCommands(o, down, " Otherwise the rotation ends without it after `timeouts.fence`.")
 		return out, commands
 	}
 	out.Headline = "The new master key" + waits
@@ -99,9 +97,7 @@ func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *them
 			Command: "tumbler tke rotation quarantine"},
 		{Heading: "Or cancel the rotation", Text: "No key changes. One administrator signs.", Command: "tumbler tke rotation cancel"},
 	}}
-	if down := unitsDown(r); len(down) > 0 {
-		commands.Items = slices.Insert(commands.Items, 0, theme.Command{Heading: fmt.Sprintf("Start %s", theme.UnitNames(down)),
-			Text: "A crypto unit that is down may still be able to decrypt the key. The rotation then continues by itself.", Command: startNode})
-	}
+	commands.Items = append(startCommands(o, unitsDown(r),
+		" It may still be able to decrypt the key. The rotation then continues by itself."), commands.Items...)
 	return out, commands
 }

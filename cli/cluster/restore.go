@@ -245,7 +245,11 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 	} else if r.Practice {
 		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with the addresses of the restored nodes (practice/env, or --address):", r.DataDir)
 	}
-	command.PrintLine(w, "1. Start the node: `sudo tumbler setup`, if that command prepared the machine,\n   or `tumbler node run --config %s`.", config)
+	run := "tumbler node run --config " + label.ShellQuote(config)
+	if r.Owner != "" {
+		run = "sudo -u " + label.ShellQuote(r.Owner) + " " + run
+	}
+	command.PrintLine(w, "1. Start the node: `sudo tumbler setup`, if that command prepared the machine,\n   or `%s`.", run)
 	command.PrintLine(w, "2. On each workstation that did not sign the restore, run:")
 	for _, line := range acceptLines(r) {
 		command.PrintLine(w, "%s", line)

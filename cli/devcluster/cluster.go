@@ -29,6 +29,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/pki"
 	"tumbler/durable"
+	"tumbler/internal/installation"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -68,7 +69,7 @@ const DefaultBasePort = 8433
 
 const (
 	notice       = "for development only: whoever can read this directory has all keys of the cluster"
-	settingsFile = "tumbler-dev.json"
+	settingsFile = installation.DevFile
 )
 
 // Up starts the nodes of the cluster in dir that are not running. If dir has no cluster, Up creates

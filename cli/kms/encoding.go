@@ -38,12 +38,16 @@ func decodeMaterial(i *command.Invocation, content []byte, isRoot bool) (materia
 		if guess := guessEncoding(content); guess != "" && encoding == "" && isRoot {
 			return nil, i.UsageErrorf("the key material looks like %s text. To decode it, give --%s %[1]s. If these characters are the key itself, give --%[2]s raw", guess, flagEncoding)
 		}
-		return bytes.Clone(content), nil
+		material = bytes.Clone(content)
 	default:
 		return nil, i.UsageErrorf("--%s %s is not raw, hex or base64", flagEncoding, encoding)
 	}
 	if err != nil {
 		return nil, i.UsageErrorf("the key material is not in %s: %v", encoding, err)
+	}
+	if len(material) > maxSent {
+		clear(material)
+		return nil, tooLargeError("the key material")
 	}
 	return material, nil
 }

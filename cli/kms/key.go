@@ -3,6 +3,8 @@ package kms
 import (
 	"context"
 	"fmt"
+	"io"
+	"os"
 	"slices"
 	"strings"
 
@@ -11,6 +13,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/paging"
+	"tumbler/internal/textfile"
+	service "tumbler/kms"
 )
 
 func keyCommands(s command.Streams) *urfave.Command {
@@ -313,6 +317,10 @@ func printRestored(i *command.Invocation, before, key client.Key, result string)
 // maxInput is the largest accepted file in bytes: more than any key or wrapped data has.
 const maxInput = 1 << 20
 
+// maxSent is the size in bytes of the largest data that is sent to a node. Up to there, the node's
+// error names the limit of the data, and not that of a request.
+const maxSent = 2 * service.MaxStandardPayload
+
 // readInput returns the content of the file that a flag names, or nil without the flag. An empty
 // file is an error.
 func readInput(i *command.Invocation, flag string) ([]byte, error) {
@@ -327,10 +335,24 @@ func readInput(i *command.Invocation, flag string) ([]byte, error) {
 }
 
 // readFile returns the content of a file, or of standard input if the path is "-".
-func readFile(i *command.Invocation, path string) ([]byte, error) {
-	data, err := i.ReadBytes(path)
-	if err == nil && len(data) > maxInput {
-		return nil, fmt.Errorf("%s has more than %s bytes", command.InputName(path), command.FormatCount(maxInput))
+func readFile(i *command.Invocation, path string) (data []byte, err error) {
+	if path == "-" {
+		data, err = textfile.ReadAll(io.LimitReader(i.Input, maxInput+1), command.InputName(path), 2*maxInput)
+	} else if info, statErr := os.Stat(path); statErr == nil && info.Size() > maxInput {
+		return nil, tooLargeError(path)
+	} else {
+		data, err = i.ReadBytes(path)
+	}
+	if len(data) > maxInput {
+		return nil, tooLargeError(command.InputName(path))
 	}
 	return data, err
+}
+
+// tooLargeError names the limits of keys. Those of files and requests are higher, and would
+// mislead.
+func tooLargeError(what string) error {
+	return fmt.Errorf("%s is too large: a root key has at most 32 bytes, and a standard key or wrapped data at most %s. "+
+		"Encrypt larger data with a data key: `tumbler kms key wrap KEY --random --plaintext-out FILE` makes one",
+		what, command.FormatCount(service.MaxStandardPayload))
 }

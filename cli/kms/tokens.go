@@ -79,7 +79,7 @@ func revokeToken(ctx context.Context, i *command.Invocation) error {
 		return i.UsageErrorf("give one of ID, --file and --all")
 	}
 	if len(i.Args[0]) > len("5d4c2a1e-1111-4222-8333-444455556666") { // the argument is not shown: it may be a token
-		return i.UsageErrorf("the argument is too long for an ID: put a token into a file, and give --file")
+		return i.UsageErrorf("the argument is too long for an ID, which has 36 characters: put a token into a file, and give --file")
 	}
 	service, err := i.KMSClient(ctx)
 	if err != nil {

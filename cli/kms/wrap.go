@@ -28,6 +28,9 @@ func wrap(ctx context.Context, i *command.Invocation) error {
 		return err
 	}
 	defer clear(data)
+	if len(data) > maxSent {
+		return tooLargeError("the data")
+	}
 	file, err := command.CreateSecretFile(path)
 	if err != nil {
 		return err
@@ -66,6 +69,9 @@ func parseCiphertext(i *command.Invocation, content []byte) (string, error) {
 	ciphertext, err := decodeText(content, decodeCiphertext)
 	if err != nil {
 		return "", i.UsageErrorf("the input is not the base64 text that wrap returned: %v", err)
+	}
+	if len(ciphertext) > 2*maxSent { // it has base64 in it
+		return "", tooLargeError("the ciphertext")
 	}
 	return base64.StdEncoding.EncodeToString(ciphertext), nil
 }

@@ -52,6 +52,9 @@ func run(ctx context.Context, i *command.Invocation) error {
 	}
 	if err == nil {
 		err = config.CheckFiles() // the next start may succeed: a disk may be mounted late, or the clock may be set
+		if wrong := config.CheckOwner(os.Geteuid()); err != nil && wrong != nil && os.Geteuid() != 0 {
+			err = errors.Join(wrong, err) // that is why the files cannot be read
+		}
 	}
 	if err != nil {
 		return err

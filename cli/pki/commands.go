@@ -216,6 +216,11 @@ func renew(_ context.Context, i *command.Invocation) error {
 	if newKey && (len(i.Args) == 0 || slices.ContainsFunc(chosen, func(c Certificate) bool { return c.Name == CAName })) {
 		return i.UsageErrorf("--new-key needs the names of nodes or people")
 	}
+	for _, c := range chosen {
+		if err := ca.checkIssued(c); err != nil {
+			return fmt.Errorf("%w. Nothing was renewed", err)
+		}
+	}
 	for n, c := range chosen {
 		if chosen[n], err = ca.renew(c, valid, hosts, newKey); err != nil {
 			return fmt.Errorf("renewing %s, after %s: %w", c.Name, command.Plural(n, "other certificate"), err)

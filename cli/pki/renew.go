@@ -130,8 +130,8 @@ func (ca *CA) Renew(c Certificate, valid time.Duration, moreHosts []string) (Cer
 // renew is Renew. With withNewKey it also replaces the private key beside the certificate.
 func (ca *CA) renew(c Certificate, valid time.Duration, moreHosts []string, withNewKey bool) (Certificate, error) {
 	old := c.parsed
-	if err := old.CheckSignatureFrom(ca.certificate); err != nil {
-		return c, fmt.Errorf("this CA has not issued %s, and does not renew it: remove the file", c.File)
+	if err := ca.checkIssued(c); err != nil {
+		return c, err
 	}
 	var renewed, private []byte
 	var err error
@@ -171,6 +171,13 @@ func (ca *CA) renew(c Certificate, valid time.Duration, moreHosts []string, with
 		ca.certificate = parsed
 	}
 	return describe(c.Name, c.File, parsed, ca.now()), nil
+}
+
+func (ca *CA) checkIssued(c Certificate) error {
+	if c.parsed.CheckSignatureFrom(ca.certificate) != nil {
+		return fmt.Errorf("this CA has not issued %s, and does not renew it: remove the file", c.File)
+	}
+	return nil
 }
 
 // keyFile returns the path of the certificate's private key, if the directory has that.

@@ -110,6 +110,9 @@ func (m machine) accept(v invitation) error {
 	if err != nil {
 		return err
 	}
+	if err := config.CheckOwner(max(m.uid, os.Geteuid())); err != nil { // only root sets m.uid
+		return err
+	}
 	if v.Certificate != "" {
 		if err := v.checkCertificate(); err != nil {
 			return fmt.Errorf("the certificate in the invitation cannot be used: %w. Check the clock of this machine, or write a new invitation", err)

@@ -22,6 +22,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
+	"tumbler/internal/installation"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
@@ -228,10 +229,18 @@ func (p restorePlan) steps(m machine) []string {
 }
 
 func startSteps(m machine) []string {
-	return []string{"Start the node. It creates or joins the cluster by itself:",
-		"    tumbler node run --config " + label.ShellQuote(m.file(configFile)),
-		"While it runs, this shows its progress and its fingerprint:",
-		"    tumbler setup" + configDirFlag(m)}
+	start, show := "tumbler node run --config "+label.ShellQuote(m.file(configFile)), "tumbler setup"+configDirFlag(m)
+	switch {
+	case installation.Detect("").IsContainer():
+		return []string{"Start the node in a container with the same volumes: see docs/operate/packages.md.",
+			"In that container, this shows its progress and its fingerprint:", "    " + show}
+	case m.uid >= 0 && installation.HasService():
+		start, show = "sudo systemctl enable --now tumbler", "sudo "+show
+	case m.uid >= 0:
+		start, show = "sudo -u "+serviceUser+" "+start, "sudo "+show
+	}
+	return []string{"Start the node. It creates or joins the cluster by itself:", "    " + start,
+		"While it runs, this shows its progress and its fingerprint:", "    " + show}
 }
 
 // startAndWait starts the service, if the machine has it, and waits until the node is a member.

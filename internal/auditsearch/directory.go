@@ -72,7 +72,7 @@ func (d *Directory) Ask(ctx context.Context, _ uint32, body []byte) ([]byte, err
 		return nil, err
 	}
 	if q.Limit < 1 || q.Limit > maxEntries || len(q.Filter.Keys) > 2 || q.From.Offset < 0 {
-		return nil, errors.New("the search exceeds a limit")
+		return nil, fmt.Errorf("the search exceeds a limit: 1 to %d entries, 2 keys, and no negative offset", maxEntries)
 	}
 	select {
 	case d.scans <- struct{}{}:

@@ -41,7 +41,7 @@ func (c *call) register() error {
 	}
 	secret.Value, secret.Items = nil, nil
 	if shape.Size() > maxShapeSize || depthOf(shape) > maxAttributeDepth {
-		return kms.ErrInvalidField.WithDetail("%v is larger than %d bytes, or too deep", ttlv.KeyWrappingData, maxShapeSize)
+		return kms.ErrInvalidField.WithDetail("%v is larger than %d bytes, or deeper than %d levels", ttlv.KeyWrappingData, maxShapeSize, maxAttributeDepth)
 	}
 	value := cryptounit.ImportObject(bytes)
 	defer value.Erase()

@@ -187,13 +187,15 @@ func (k *Key) cryptRSA(r *Request) (out []byte, err error) {
 	if r.Operation == Decrypt {
 		return k.decryptRSA(r)
 	}
-	if public := k.public.(*rsa.PublicKey); r.PKCS1 {
+	public := k.public.(*rsa.PublicKey)
+	if r.PKCS1 {
 		out, err = rsa.EncryptPKCS1v15(rand.Reader, public, r.Data) //nolint:staticcheck // the caller asks for this padding
 	} else {
 		out, err = rsa.EncryptOAEP(sha256.New(), rand.Reader, public, r.Data, nil)
 	}
 	if errors.Is(err, rsa.ErrMessageTooLong) {
-		err = refuse("%d bytes are too many for a key of the type %v: encrypt a data key", len(r.Data), k.spec.Type)
+		err = refuse("%d bytes are too many for a key of the type %v, which takes %d with OAEP and %d with PKCS #1 v1.5: encrypt a data key",
+			len(r.Data), k.spec.Type, public.Size()-2*sha256.Size-2, public.Size()-11)
 	}
 	return out, err
 }

@@ -182,7 +182,7 @@ func (c *Client) try(attempt func(n *node, timeout time.Duration) error) error {
 
 func (n *node) invoke(ctx context.Context, method string, in, out any, timeout time.Duration) error {
 	if proto.Size(in.(proto.Message)) > wire.MaxMessageSize { // the node's answer would look like that of a busy one
-		return (&wire.Grep11Error{Code: uint64(ck.CKR_DEVICE_MEMORY), Detail: "the arguments of the call are too large"}).Status(codes.InvalidArgument)
+		return (&wire.Grep11Error{Code: uint64(ck.CKR_DEVICE_MEMORY), Detail: fmt.Sprintf("the arguments of the call are too large: the limit is %d bytes", wire.MaxMessageSize)}).Status(codes.InvalidArgument)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -37,6 +38,11 @@ func testDrill(t *testing.T, live *scheduleTest, file string, keys *harness.Keys
 	if os.Geteuid() == 0 {
 		mustBelongTo(t, drill.Node(3).DataDir(), nodeUser)
 		mustBelongTo(t, filepath.Join(live.WorkstationDir(), "identities.json"), administrator)
+		mustFail(t, drill, "belongs to the user 54321", "node", "run", "--config", drill.Node(3).Path("node.yaml"))
+		mustBelongTo(t, drill.Node(3).DataDir(), nodeUser)
+		if out, err := exec.Command("chown", "-R", "0", drill.Node(3).DataDir()).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
 	}
 
 	drill.Start(3)

@@ -100,6 +100,7 @@ export async function check(page, name) {
     if (wide > width) report(`${width} pixels: the page scrolls sideways, since it is ${wide} pixels wide`)
     const tooWide = await page.evaluate(() => [...document.querySelectorAll('.card, .register')].filter(e => e.scrollWidth > e.clientWidth + 1).map(e => e.innerText.slice(0, 60)))
     for (const text of tooWide) report(`${width} pixels: this is wider than its box: ${text}`)
+    for (const problem of await page.evaluate(hardToRead)) report(`${width} pixels: ${problem}`)
     const thorough = isLong || pictures
     if (width !== 1440 && !(thorough && width === 390)) continue
     for (const colorScheme of thorough ? ['light', 'dark'] : ['light']) {
@@ -114,6 +115,22 @@ export async function check(page, name) {
     for (const problem of await reach(page)) report(`${width} pixels: ${problem}`)
     await page.evaluate(() => { document.activeElement.blur(); scrollTo(0, 0) })
   }
+}
+
+/** Runs in the page. It returns times for machines, broken addresses, and too many notifications. */
+function hardToRead() {
+  const found = []
+  const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT)
+  for (let text; (text = texts.nextNode());) {
+    if (text.parentElement.closest('code, pre, textarea')) continue
+    if (/\d{4}-\d\d-\d\dT\d\d:/.test(text.data)) found.push(`this time is not for people: ${text.data}`)
+    if (!text.parentElement.closest('table') || !/^(https?:\S+|\S+:\d+|\d+(\.\d+){3})$/.test(text.data)) continue
+    const range = new Range()
+    range.selectNode(text)
+    if (new Set([...range.getClientRects()].map(line => line.top)).size > 1) found.push(`this address breaks: ${text.data}`)
+  }
+  if (document.querySelectorAll('#notifications li:not(details li)').length > 3) found.push('notifications fill the page')
+  return found
 }
 
 function runAxe(page, onlyColors) {

@@ -71,7 +71,7 @@ await step(page, 'watch a rotation from start to end, while a node is killed', a
   const next = await masterKeys('New')
   await press(page, link('Rotations'), 'Shift') // the focus must stay there
   await call('killNode3')
-  await page.locator('#unit-3', { hasText: 'down' }).waitFor()
+  await page.locator('#unit-3.down', { hasText: 'down' }).waitFor()
   await headline(page, 'The end of the rotation waits for crypto unit 3, which is down')
   await call('startNode3')
   await headline(page, healthy)

@@ -79,6 +79,7 @@ func newPicture(change func(*picture)) picture {
 	for i, location := range []string{"fra-1.rack-07", "fra-2.rack-03", "fra-3.rack-11", "ber-1.rack-02", "ber-2.rack-09"} {
 		u := client.OverviewUnit{Number: uint32(i + 1), Role: "operational", Location: location, Enrolled: true, Alive: true, Ready: true, Leader: i == 1,
 			Registers: client.Registers{Current: client.Register{State: client.RegisterValid, Pattern: patterns[0]}}}
+		u.APIAddress = fmt.Sprintf("kms-%d.example.com:8443", u.Number)
 		if i > 2 {
 			u.Role = "recovery"
 		}
@@ -225,6 +226,11 @@ var states = []state{
 	{Name: "overview, unit down", path: "/ui/", change: func(p *picture) {
 		u := &p.overview.Units[2]
 		u.Alive, u.Ready, u.Fenced, p.overview.Cluster.Alive = false, false, true, 4
+		u.StartCommand = "sudo systemctl start tumbler"
+		p.overview.Warnings = []string{"node 4 has no new backup: its last good one is from " + before(3*day).Format(time.RFC3339)}
+		for n := range uint64(8) {
+			p.overview.Notifications = append(p.overview.Notifications, client.Notification{Number: 8 - n, At: before(6 * day), Text: "Rewrapping started"})
+		}
 		u.Registers = client.Registers{New: client.Register{State: client.RegisterFullCommitted, Pattern: patterns[0]}, Current: client.Register{State: client.RegisterValid, Pattern: patterns[1]}}
 		p.overview.Notifications = slices.Insert(p.overview.Notifications, 0,
 			client.Notification{Number: 10, At: before(4 * time.Minute), Severity: "error", Text: "Crypto unit 3 did not respond and was fenced"})

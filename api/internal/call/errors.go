@@ -3,6 +3,7 @@ package call
 import (
 	"errors"
 	"net/http"
+	"strings"
 
 	"tumbler/audit"
 	"tumbler/ep11"
@@ -156,7 +157,8 @@ func Explain(err error) (e Rejection, cause error) {
 	var known *kms.Error
 	switch {
 	case errors.Is(err, overload.ErrBusy):
-		known = kms.ErrTooManyRequests.WithDetail("too many requests at the same time, from this caller or in total")
+		_, limit, _ := strings.Cut(err.Error(), overload.ErrBusy.Error())
+		known = kms.ErrTooManyRequests.WithDetail("too many requests at the same time, from this caller or in total%s", limit)
 	case !errors.As(err, &known):
 		known = kms.ErrInternal.WithCause(err)
 	}

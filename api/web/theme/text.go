@@ -2,6 +2,7 @@ package theme
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -76,6 +77,24 @@ func Date(t time.Time) string { return format(t, "2 Jan 2006") }
 
 // Moment returns a time in UTC, such as "12 December 2026, 14:02 UTC", or "" for the zero time.
 func Moment(t time.Time) string { return format(t, "2 January 2006, 15:04 UTC") }
+
+// isoTime matches a word that begins with a day as in RFC 3339, after a preposition. Without one it
+// may be the name of something.
+var isoTime = regexp.MustCompile(`\b(at|on|since|from|until|of|before|after|by) (\d{4}-\d\d-\d\d(?:\S*\w)?)`)
+
+// forPeople rewrites the times in a text that was made for the command line too.
+func forPeople(text string) string {
+	return isoTime.ReplaceAllStringFunc(text, func(match string) string {
+		before, word, _ := strings.Cut(match, " ")
+		if t, err := time.Parse(time.RFC3339, word); err == nil {
+			return strings.Replace(before, "at", "on", 1) + " " + Moment(t)
+		}
+		if t, err := time.Parse(time.DateOnly, word); err == nil {
+			return before + " " + Date(t)
+		}
+		return match
+	})
+}
 
 func format(t time.Time, layout string) string {
 	if t.IsZero() {

@@ -68,7 +68,7 @@ func Event(html []byte) []byte {
 var functions = template.FuncMap{
 	"marked": marked, "unitNames": func(units []uint32) string { return Sentence(UnitNames(units)) },
 	"static": staticURL, "count": Count, "date": Date, "moment": Moment, "keyHue": keyHue, "keyBlade": keyBlade, "commandParts": commandParts,
-	"digits": groups,
+	"digits": groups, "fold": fold,
 }
 
 // SetHeaders sets the headers that limit what a page can do in the browser.
@@ -164,10 +164,13 @@ type textPart struct {
 	Code bool // it is between backquotes
 }
 
-// marked splits a text at backquotes, which enclose commands.
+// marked splits a text at backquotes, which enclose commands. Outside of them it rewrites times.
 func marked(text string) []textPart {
 	var parts []textPart
 	for i, part := range strings.Split(text, "`") {
+		if i%2 == 0 {
+			part = forPeople(part)
+		}
 		parts = append(parts, textPart{part, i%2 == 1})
 	}
 	return parts

@@ -140,3 +140,32 @@ func TestStepsOfOtherOrders(t *testing.T) {
 		}
 	}
 }
+
+func TestTimesAreWrittenForPeople(t *testing.T) {
+	const same = "of 2026-11-28.tumbler, the key 2026-11-28, `restore --before 2026-11-28T09:30:00Z`"
+	for text, want := range map[string]string{
+		"until 2027-01-02T03:04:05Z; next at 2026-11-28T10:30:00+01:00.": "until 2 January 2027, 03:04 UTC; next on 28 November 2026, 09:30 UTC.",
+		"ended on 2026-11-28, because":                                   "ended on 28 Nov 2026, because",
+		same:                                                             same,
+	} {
+		var parts []string
+		for _, part := range marked(text) {
+			parts = append(parts, part.Text)
+		}
+		if got := strings.Join(parts, "`"); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestNodesHaveTheirHostNames(t *testing.T) {
+	for want, u := range map[string]client.OverviewUnit{
+		"kms-1":             {APIAddress: "kms-1:8443", Location: "local.zone-1.01.01"},
+		"kms-1, eu.a.01.01": {APIAddress: "kms-1:8443", Location: "eu.a.01.01"},
+		"localhost:8453":    {APIAddress: "localhost:8453"},
+	} {
+		if got := Units(client.Overview{Units: []client.OverviewUnit{u}})[0].Location; got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

@@ -3,6 +3,7 @@ package theme
 import (
 	"fmt"
 	"math"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -14,7 +15,8 @@ import (
 type Unit struct {
 	Number       uint32
 	State        string // such as "leader" or "down · fenced"; "": nothing special
-	Location     string
+	Location     string // see Place
+	IsDown       bool   // its registers are the last known ones
 	Health       string // class of the dot: "" is good, otherwise warn or bad
 	New, Current Register
 }
@@ -57,9 +59,27 @@ func Units(o client.Overview) []Unit {
 		if r := o.Rotation; len(u.KeyParts) > 0 && next.Pattern == "" && r != nil && r.Order != nil {
 			next.Note = fmt.Sprintf("Has %d of %d parts", len(u.KeyParts), r.Order.KeyParts)
 		}
-		units[i].Number, units[i].State, units[i].Location, units[i].New, units[i].Current = u.Number, strings.Join(words, " · "), u.Location, next, current
+		units[i].Number, units[i].State, units[i].Location, units[i].New, units[i].Current = u.Number, strings.Join(words, " · "), Place(u), next, current
+		if units[i].IsDown = !u.Alive; !u.Alive {
+			units[i].Current.Name = "Last seen"
+		}
 	}
 	return units
+}
+
+// Place returns the host of a unit's node, and its location unless that is only the default.
+func Place(u client.OverviewUnit) string {
+	host, _, err := net.SplitHostPort(u.APIAddress)
+	if err != nil {
+		return u.Location
+	}
+	if host == "localhost" || net.ParseIP(host).IsLoopback() { // only the port tells such nodes apart
+		host = u.APIAddress
+	}
+	if u.Location == "" || strings.HasPrefix(u.Location, "local.zone-1.01.") {
+		return host
+	}
+	return host + ", " + u.Location
 }
 
 func register(name string, r client.Register) Register {
@@ -255,10 +275,28 @@ type Notice struct {
 func Notices(list []client.Notification, now time.Time, dismiss func(number uint64) string) []Notice {
 	out := make([]Notice, len(list))
 	for i, n := range list {
-		out[i] = Notice{Notification: n, Health: map[string]string{"warning": "warn", "error": "bad"}[n.Severity], Ago: Ago(n.At, now), Label: strings.ReplaceAll(n.Text, "`", "")}
+		out[i] = Notice{Notification: n, Health: map[string]string{"warning": "warn", "error": "bad"}[n.Severity], Ago: Ago(n.At, now), Label: strings.ReplaceAll(forPeople(n.Text), "`", "")}
 		if dismiss != nil {
 			out[i].Dismiss = dismiss(n.Number)
 		}
+	}
+	return out
+}
+
+// noticesShown is how many notifications a page shows before somebody asks for the others.
+const noticesShown = 3
+
+// foldedNotices is a list of notifications whose older part is closed.
+type foldedNotices struct {
+	Shown, Older []Notice
+	Summary      string // of Older
+}
+
+func fold(all []Notice) foldedNotices {
+	n := min(len(all), noticesShown)
+	out := foldedNotices{all[:n], all[n:], Sentence(Words(uint64(len(all)-n), "older notification"))}
+	if slices.ContainsFunc(out.Older, func(n Notice) bool { return n.Health != "" }) {
+		out.Summary += ", with warnings"
 	}
 	return out
 }

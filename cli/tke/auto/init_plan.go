@@ -207,6 +207,9 @@ func chooseKeyByName(c *ceremony.Ceremony, existing []workstation.SigKeyInfo, na
 	}
 	switch {
 	case len(keyNums) == 0:
+		if err := order.CheckAdministratorName(name); err != nil && name != "" { // before any key is created
+			return keyChoice{}, c.UsageErrorf("%v", err)
+		}
 		return keyChoice{name: name}, nil
 	case len(keyNums) > 1 && configured == nil:
 		return keyChoice{}, c.UsageErrorf("%s has several signature keys (KEYNUM %s): choose one with --keynum instead of --name", name, command.JoinNumbers(keyNums))

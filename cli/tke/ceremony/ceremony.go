@@ -53,7 +53,7 @@ func Action(s command.Streams, do func(context.Context, *Ceremony) error) urfave
 			i.BeforeResult = c.checkOrderWritten
 		}
 		if err := do(ctx, c); err != nil || !c.isProposed {
-			return err
+			return c.withStartAdvice(ctx, err)
 		}
 		return command.Exit(command.ExitDegraded)
 	})

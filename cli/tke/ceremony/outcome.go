@@ -70,11 +70,11 @@ func (c *Ceremony) WaitForUnits(ctx context.Context, check func(context.Context)
 func (c *Ceremony) CheckEveryMember(ctx context.Context) (missing string, err error) {
 	for _, u := range c.Cluster.Units {
 		if !u.Alive {
-			remove := "tumbler cluster leave --number"
+			ifLost := "remove it with `tumbler cluster leave --number"
 			if u.Enrolled {
-				remove = "tumbler tke unenroll --units"
+				ifLost = "replace it with `tumbler node replace"
 			}
-			return fmt.Sprintf("crypto unit %d does not respond: start its node, or remove it with `%s %d`", u.Number, remove, u.Number), nil
+			return fmt.Sprintf("crypto unit %d does not respond: start its node, or %s %d`", u.Number, ifLost, u.Number), nil
 		}
 	}
 	return c.CheckRegistered(ctx, nil)

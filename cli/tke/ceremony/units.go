@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
+	"time"
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/masterkey"
@@ -24,6 +26,22 @@ type Unit struct {
 // ErrNoReport means that there is no signed report of a crypto unit, usually because its node is
 // down. Errors that wrap it begin with the crypto unit's number.
 var ErrNoReport = errors.New("it has not sent a signed report")
+
+// withStartAdvice adds the commands to an error that says "start its node".
+func (c *Ceremony) withStartAdvice(ctx context.Context, err error) error {
+	if err == nil || c.Admin == nil || !strings.Contains(strings.ToLower(err.Error()), "start its node") {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	list, _ := c.Admin.Members(ctx) // without them the error stays as it is
+	for _, m := range list.Members {
+		if advice := m.StartAdvice(); advice != "" {
+			err = fmt.Errorf("%w\n%s", err, advice)
+		}
+	}
+	return err
+}
 
 // Units are crypto units by number.
 type Units []Unit

@@ -308,6 +308,7 @@ func submitUnitApprovals(ctx context.Context, c *ceremony.Ceremony, r *signreque
 		return err
 	}
 	var remaining []signrequest.UnitApproval
+	var erased ceremony.Units
 	var done []ceremony.ZeroizedUnit
 	for n, a := range r.Approvals {
 		u := all[n]
@@ -325,30 +326,28 @@ func submitUnitApprovals(ctx context.Context, c *ceremony.Ceremony, r *signreque
 			return command.ReturnCodeErrorf(command.ReturnWrongCounter, 0, "crypto unit %d has changed since the approval was made (generation %d, not %d): create the approval again, and have the new one signed",
 				u.Number, u.Generation, a.Approval.Generation)
 		}
-		remaining = append(remaining, a)
+		remaining, erased = append(remaining, a), append(erased, u)
 	}
 	if len(remaining) == 0 {
 		c.Infof("This was done before: nothing was submitted.")
 	}
 	if r.Step() == order.StepClearCurrent {
+		if err := c.CheckMayClear(ctx, erased); err != nil {
+			return err
+		}
 		return c.ClearCurrent(ctx, remaining)
 	}
-	var zeroized []uint32
-	for _, a := range remaining {
-		zeroized = append(zeroized, a.Unit)
+	toDestroy := units.MasterKeyToDestroy(c)
+	if err := c.CheckMasterKeyStays(ctx, erased, toDestroy); err != nil {
+		return err
 	}
-	c.WarnAboutKeysIn(ctx, zeroized)
-	for _, a := range remaining {
-		der, err := a.Signed.Encode()
-		if err != nil {
+	c.WarnAboutKeysIn(ctx, erased.Numbers())
+	requests := make([]client.ZeroizeRequest, len(remaining))
+	for n, a := range remaining {
+		requests[n].MasterKey = toDestroy
+		if requests[n].Approval, err = a.Signed.Encode(); err != nil {
 			return err
 		}
-		unit := order.UnitRef{Number: a.Unit, Identity: a.Approval.Unit}
-		one, err := c.Zeroize(ctx, unit, client.ZeroizeRequest{Approval: der, MasterKey: units.MasterKeyToDestroy(c)})
-		if err != nil {
-			return err
-		}
-		done = append(done, one)
 	}
-	return c.PrintZeroized(done)
+	return c.ZeroizeAll(ctx, erased, requests, done)
 }

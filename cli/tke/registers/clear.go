@@ -153,5 +153,5 @@ func unitsToClear(ctx context.Context, c *ceremony.Ceremony, chosen []uint32) (c
 		return nil, errors.New("no other crypto unit that responds has the master key, and all keys under it would be lost: clear fewer crypto units (--units, or `tumbler tke cryptounit-rm`). " +
 			"To replace the master key, run `tumbler tke cryptounit-mk-rotate`; to destroy it with all keys, run `tumbler tke cryptounit-zeroize`")
 	}
-	return toClear, nil
+	return toClear, c.CheckMayClear(ctx, toClear)
 }

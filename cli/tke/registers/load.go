@@ -306,7 +306,7 @@ func draftLoadOrder(ctx context.Context, c *ceremony.Ceremony) (order.Order, *or
 func checkReadyForParts(o order.Order, u, first ceremony.Unit) error {
 	switch {
 	case u.Err != nil:
-		return fmt.Errorf("%w: start its node, because every crypto unit is needed. If the crypto unit was zeroized or is lost, remove it with `tumbler tke unenroll --units %d`", u.Err, u.Number)
+		return fmt.Errorf("%w: start its node, because every crypto unit is needed. If the crypto unit is lost, run `tumbler node replace %d`. If it was zeroized, remove it with `tumbler tke unenroll --units %[2]d`", u.Err, u.Number)
 	case u.InImprintMode():
 		return imprintModeError(u)
 	case u.Report.Registers.New != masterkey.NewRegisterEmpty:

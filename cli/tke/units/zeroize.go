@@ -73,6 +73,11 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 		c.Infof("All these crypto units were zeroized before: nothing was changed.")
 		return c.PrintZeroized(done)
 	}
+	if !c.Has(ceremony.FlagOrder) { // otherwise the command that submits the file checks it
+		if err := c.CheckMasterKeyStays(ctx, units, MasterKeyToDestroy(c)); err != nil {
+			return err
+		}
+	}
 	if !c.JSON {
 		showUnitsToZeroize(c.Streams.Out, units)
 	}
@@ -105,14 +110,7 @@ func zeroize(ctx context.Context, c *ceremony.Ceremony) error {
 			return err
 		}
 	}
-	for n, u := range units {
-		one, err := c.Zeroize(ctx, u.UnitRef, requests[n])
-		if err != nil {
-			return err
-		}
-		done = append(done, one)
-	}
-	return c.PrintZeroized(done)
+	return c.ZeroizeAll(ctx, units, requests, done)
 }
 
 // passZeroizeRequest passes approvals to other workstations, for crypto units that have the same
