@@ -7,11 +7,15 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/need"
 )
 
 func TestOnlyTheOwnerWritesToTheData(t *testing.T) {
+	level.CI(t)
 	if os.Geteuid() != 0 {
-		t.Skip("only root can give files to other users")
+		need.Missing(t, "root")
 	}
 	const root, service, other = 0, 54321, 54322
 	for name, c := range map[string]struct {

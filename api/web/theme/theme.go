@@ -68,7 +68,7 @@ func Event(html []byte) []byte {
 var functions = template.FuncMap{
 	"marked": marked, "unitNames": func(units []uint32) string { return Sentence(UnitNames(units)) },
 	"static": staticURL, "count": Count, "date": Date, "moment": Moment, "keyHue": keyHue, "keyBlade": keyBlade, "commandParts": commandParts,
-	"digits": groups, "fold": fold,
+	"digits": groups, "fold": fold, "fields": strings.Fields,
 }
 
 // SetHeaders sets the headers that limit what a page can do in the browser.
