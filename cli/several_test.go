@@ -23,7 +23,7 @@ var severalTargets = map[string]string{
 	"one loop checks, one acts": "tke cryptounit-add, tke cryptounit-rm, dev kill, dev stop, dev start, setup invite",
 	"it lists what it has left": "kms key rotate, kms key min-version, key sync, migrate vault, migrate kms",
 	"it changes none of them": "dev wait, audit verify, audit show, cluster backup compare, cluster backup convert, " +
-		"kms key list, kms mechanisms show, notifications, notifications list, notifications follow",
+		"kms key list, kms mechanisms show, notifications, notifications list, notifications follow, tke order list",
 }
 
 func TestEveryCommandWithSeveralTargetsIsKnown(t *testing.T) {

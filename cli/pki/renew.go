@@ -174,7 +174,7 @@ func (ca *CA) renew(c Certificate, valid time.Duration, moreHosts []string, with
 }
 
 func (ca *CA) checkIssued(c Certificate) error {
-	if c.parsed.CheckSignatureFrom(ca.certificate) != nil {
+	if err := c.parsed.CheckSignatureFrom(ca.certificate); err != nil {
 		return fmt.Errorf("this CA has not issued %s, and does not renew it: remove the file", c.File)
 	}
 	return nil
