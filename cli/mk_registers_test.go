@@ -50,7 +50,7 @@ func TestCommitRejects(t *testing.T) {
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1", "--part", "1", "--parts", "2", "--yes")
 	p.mustFail("not every crypto unit has loaded the new master key of order 2 (loading): commit waits for the statement `loaded` of crypto unit 1, 2, 3. Load its key parts first", "", "tke", "cryptounit-mk-commit")
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "2", "--part", "2", "--keynum", "2")
-	p.mustFail("signing needs 2 administrators", "", "tke", "cryptounit-mk-commit", "--keynum", "1")
+	p.mustPropose("tke", "cryptounit-mk-commit")
 	if len(p.approvals) != 0 {
 		t.Errorf("a rejected command made approvals: %+v", p.approvals)
 	}
@@ -184,7 +184,7 @@ func TestClearCurrentNeedsAnotherUnitWithTheKey(t *testing.T) {
 	p.mustFail("no other crypto unit that responds has the master key", "", "tke", "cryptounit-mk-clrcur", "--units", "1,2", "--yes")
 	p.Nodes[2].Unreachable.Set(nil)
 	p.mustFail("there is no crypto unit 9 in this instance", "", "tke", "cryptounit-mk-clrcur", "--units", "9", "--yes")
-	p.mustFail("signing needs 2 administrators", "", "tke", "cryptounit-mk-clrcur", "--units", "2", "--yes", "--keynum", "1")
+	p.mustPropose("tke", "cryptounit-mk-clrcur", "--units", "2", "--yes")
 	p.mustFail("nothing was done", "n\n", "tke", "cryptounit-mk-clrcur", "--units", "2")
 	p.mustRun("3 1\n", "tke", "cryptounit-rm")
 	checkGolden(t, "mk-clrcur.txt", strings.ReplaceAll(p.mustRun("y\n", "tke", "cryptounit-mk-clrcur"), p.pattern().String(), "<PATTERN>"))

@@ -39,7 +39,8 @@ func TestCommandsWithoutAQuorumPropose(t *testing.T) {
 		c.mustFail("was withdrawn by admin", "", "tke", "order", "sign", p.ID, "--yes", "--keynum", "2")
 	}
 	before := c.identity(1)
-	c.mustPropose("tke", "cryptounit-zeroize", "--units", "2", "--yes")
+	p := c.mustPropose("tke", "cryptounit-zeroize", "--units", "2", "--yes")
+	c.openApp().mustShow("tumbler tke order sign " + p.ID)
 	if c.mustRun("y\n", "tke", "order", "sign", "--keynum", "3"); c.identity(1) == before || len(c.orders) > 0 {
 		t.Errorf("the last signature must zeroize the unit, and no order must be accepted: %v", c.orders)
 	}
@@ -83,6 +84,9 @@ func TestAForgedProposalGetsNoSignature(t *testing.T) {
 	refuses(command.ExitFailed, "the limit is 30 days", forge(func(o *order.Order) { o.NotAfter = o.NotAfter.AddDate(1, 0, 0) }))
 	refuses(command.ExitUsage, "--fingerprints", forge(func(o *order.Order) {
 		o.Units = append(o.Units, order.UnitRef{Number: 9, Role: order.Recovery, Identity: order.Identity{9}})
+	}))
+	refuses(command.ExitFailed, "no quorum has signed the standing order", forge(func(o *order.Order) {
+		o.Kind, o.Generator, o.Policy, o.Since, o.Schedule = order.Standing, 0, order.Online, o.NotAfter, order.Schedule{Seconds: 1, Until: o.NotAfter, Keep: 1}
 	}))
 	if got.Get() != nil {
 		t.Fatal("the node has got a signature")

@@ -108,7 +108,7 @@ func (c *controlState) proposalState(from reader, r ProposalRecord, now time.Tim
 		if state == StateNone {
 			break
 		}
-		if p.Done++; len(content.Orders) > 1 { // a single order has its own status from here on
+		if p.Done++; step.Kind != order.Rotate { // a rotation has its own status from here on
 			last = state
 		}
 	}
@@ -178,6 +178,13 @@ func (t *tx) checkSequence(o *order.Order) error {
 			return err
 		} else if state != StateComplete {
 			return ErrOrderSequence.with("order %d needs order %v", o.Number, o.After)
+		}
+	}
+	if r := t.control.rotation; o.Kind == order.Unenroll && r != nil && r.Order == o.After { // the old unit may have the only other copy of retired keys
+		for _, n := range r.Params.Targets {
+			if u := t.control.unit(n); u == nil || u.IsFenced() || u.Down {
+				return ErrOrderSequence.with("the new crypto unit %d is down or fenced", n)
+			}
 		}
 	}
 	return t.control.checkContinued(o)
@@ -252,7 +259,7 @@ func (t *tx) addProposal(r ProposalRecord, others []ProposalState) error {
 	switch {
 	case p.End != 0 && p.End != ProposalDone:
 		return ErrProposalEnded.with("it has expired, or another order came first")
-	case len(others) >= maxOpenProposals && p.Missing > 0 || len(others) >= 2*maxOpenProposals: // one administrator must not stop a quorum
+	case len(others) >= maxOpenProposals && (p.Missing > 0 || len(p.Content.Signers()) < 2) || len(others) >= 2*maxOpenProposals: // one administrator must not stop a quorum
 		return ErrTooManyProposals.with("at most %d are allowed", maxOpenProposals)
 	case !isSigned(p) && len(slices.DeleteFunc(others, isSigned)) >= maxUnsignedProposals:
 		return ErrTooManyProposals.with("at most %d without a signature are allowed", maxUnsignedProposals)

@@ -2,10 +2,12 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
 
+	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
@@ -16,7 +18,7 @@ import (
 
 // proposalPatience is how long a step may fail before the status says why. A new node needs a
 // moment to join, and its crypto unit to apply an order.
-const proposalPatience = 10 * time.Second
+const proposalPatience = 20 * time.Second
 
 // attempts are those of this leader to submit one order of a proposal.
 type attempts struct {
@@ -82,6 +84,9 @@ func (n *Node) advanceProposal(ctx context.Context, p fsm.ProposalState, a attem
 	problem := n.awaitedUnit(p.Content.Orders[p.Done].Order)
 	if problem == "" {
 		if err := n.submitNextOrder(ctx, p); err != nil {
+			if known, ok := errors.AsType[*client.Error](err); ok {
+				err = errors.New(known.Message)
+			}
 			problem = strings.ToValidUTF8(fmt.Sprintf("%.500s", err), "?")
 			a.next = time.Now().Add(min(time.Second/2+time.Since(a.first)/4, time.Minute)) // each attempt puts reports into the log
 		}
@@ -97,7 +102,7 @@ func (n *Node) awaitedUnit(o *order.Order) (problem string) {
 	n.holds(func(v *fsm.View) bool {
 		for _, named := range o.Subject.Units {
 			if u, known := v.Unit(named.Number); o.Kind == order.Enroll && (!known || !u.UnenrolledBy.IsZero()) {
-				problem = fmt.Sprintf("the new node %d has not joined yet (its log says how far it has got)", named.Number)
+				problem = fmt.Sprintf("the new node %d %s (its log says how far it has got)", named.Number, proposal.NotJoined)
 			}
 		}
 		return true

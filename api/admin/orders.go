@@ -130,6 +130,9 @@ func (s *Server) orderContext(ctx context.Context, _ request) (client.OrderConte
 		if out.StandingOrder, err = s.standingOrder(v); err != nil {
 			return err
 		}
+		if record, err := v.Order(v.StandingOrder().Order); err == nil {
+			out.SignedStandingOrder = record.Order
+		}
 		out.TakesProposals = c.FeatureLevel >= fsm.ProposalLevel && len(c.Administrators) > 0
 		if out.Proposals, err = s.listProposals(v, false); err != nil {
 			return err

@@ -150,7 +150,7 @@ func proposalOf(p fsm.ProposalState) client.Proposal {
 	}
 	out.State, out.Progress = proposalProgress(p, out.MaySign)
 	if p.End > fsm.ProposalDone && p.Done > 0 {
-		out.Progress += fmt.Sprintf(", at step %d of %d", p.Done, out.Orders)
+		out.Progress += fmt.Sprintf(", after %d of %d steps", p.Done, out.Orders)
 	}
 	return out
 }

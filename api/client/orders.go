@@ -27,8 +27,9 @@ type OrderContext struct {
 
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
 
-	TakesProposals bool       `json:"takes_proposals,omitempty"` // the feature level allows them
-	Proposals      []Proposal `json:"proposals,omitempty"`       // the open ones, without their messages
+	SignedStandingOrder []byte     `json:"signed_standing_order,omitempty"` // order.SignedOrder of StandingOrder, DER
+	TakesProposals      bool       `json:"takes_proposals,omitempty"`       // the feature level allows them
+	Proposals           []Proposal `json:"proposals,omitempty"`             // the open ones, without their messages
 }
 
 // OrderUnit is a crypto unit as an order names it, with its current state.

@@ -59,12 +59,19 @@ func (n *nodeChange) meet(ctx context.Context, m member) error {
 	return nil
 }
 
-// hasToken reports whether the cluster has a join token for a node that outlasts a day of signing.
+// hasToken reports whether a node has a join token that outlasts the orders, whichever of its
+// invitations it was given.
 func (n *nodeChange) hasToken(ctx context.Context, number uint32) bool {
 	all, _ := n.Admin.Tokens(ctx) // after an error the node gets another one
-	return !n.Has("order-life") && slices.ContainsFunc(all.Tokens, func(t client.Token) bool {
-		return t.Unit == number && t.UsedBy == 0 && t.ExpiresAt.Sub(n.Cluster.Now) > 48*time.Hour
-	})
+	own := slices.DeleteFunc(all.Tokens, func(t client.Token) bool { return t.Unit != number || t.UsedBy != 0 })
+	return len(own) > 0 && !slices.ContainsFunc(own, func(t client.Token) bool { return t.ExpiresAt.Sub(n.Cluster.Now) < 48*time.Hour+n.chosenLife() })
+}
+
+// chosenLife returns the time for signing that a flag gives, or 0. Signing checks the flags.
+func (n *nodeChange) chosenLife() time.Duration {
+	ofFile, _ := n.Duration("order-life", 0)
+	ofProposal, _ := n.Duration("proposal-life", 0)
+	return min(max(ofFile, ofProposal, 0), maxValidity)
 }
 
 func askNewNode(ctx context.Context, newNode *client.Client) (client.Status, error) {
@@ -105,8 +112,7 @@ func (n *nodeChange) checkNewNode(status client.Status, m member) error {
 }
 
 func (n *nodeChange) joinPlan(ctx context.Context, m member) (node.JoinPlan, error) {
-	life, _ := n.Duration("order-life", 0) // it is checked before anybody signs
-	valid := min(defaultValidity+max(life, 0), maxValidity)
+	valid := min(defaultValidity+n.chosenLife(), maxValidity)
 	token, err := n.Admin.CreateToken(ctx, client.CreateTokenRequest{Unit: m.Number, TTLSeconds: int64(valid / time.Second)})
 	plan := node.JoinPlan{Expires: token.ExpiresAt, Token: token.Secret, AfterOrder: m.Number == n.Old.Number}
 	for _, other := range n.members {

@@ -192,6 +192,9 @@ func (n *nodeChange) sign(ctx context.Context) error {
 		n.Schedule, n.Since = order.Schedule{Seconds: s.IntervalSeconds, Until: s.Until, Keep: s.Keep}, s.Since
 	}
 	orders := n.Orders(n.draft)
+	if s := n.Cluster.StandingOrder; n.Bool(flagBreakIn) && s != nil && !s.InForce && !s.Since.IsZero() {
+		return errors.New("an earlier change of nodes has only paused the standing order, so nothing was signed: first end it (`tumbler tke standing-order end`)")
+	}
 	if len(orders) == 0 {
 		return n.PrintOK(client.Result{Message: "this was done before", Unchanged: true}, "This was done before: nothing was signed.")
 	}

@@ -181,7 +181,7 @@ func (f *Dir) RememberRestored(restore *order.Order, practice bool) error {
 	}
 	known[restore.Subject.Incarnation] = units
 	all.Instances[instance] = known
-	return errors.Join(f.write(identitiesFile, all), f.SaveQuorum(Incarnation{restore.Instance, restore.Subject.Incarnation}, Quorum{NextOrder: 1})) // all its orders are news
+	return errors.Join(f.write(identitiesFile, all), f.LearnFromStart(Incarnation{restore.Instance, restore.Subject.Incarnation}))
 }
 
 // LatestIncarnation returns the highest known incarnation of an instance, or 0.

@@ -2,6 +2,7 @@ package workstation
 
 import (
 	"fmt"
+	"os"
 
 	"tumbler/cryptounit/order"
 )
@@ -10,9 +11,10 @@ const quorumFile = "quorum.json"
 
 // Quorum says whose signatures change what the workstation knows about a cluster.
 type Quorum struct {
-	Administrators []byte `json:"administrators,omitempty"` // DER; empty: not known yet
+	Administrators      []byte `json:"administrators,omitempty"`       // DER; empty: not known yet
+	AdministratorsOrder uint64 `json:"administrators_order,omitempty"` // number of the order that has set them, or 0
 	// NextOrder is the lowest number of an order that is news to the workstation. An older order
-	// could bring a removed crypto unit or administrator back. 0: not known yet.
+	// could bring a removed crypto unit back. It never comes from a node. 0: not known yet.
 	NextOrder uint64 `json:"next_order,omitempty"`
 }
 
@@ -34,7 +36,7 @@ func (f *Dir) SaveQuorum(cluster Incarnation, q Quorum) error {
 	var all quorums
 	err := f.read(quorumFile, &all)
 	old := all.Clusters[cluster.key()]
-	if err != nil || q.NextOrder < old.NextOrder || q.NextOrder == old.NextOrder && string(q.Administrators) == string(old.Administrators) {
+	if err != nil || q.NextOrder < old.NextOrder || q.NextOrder == old.NextOrder && q.AdministratorsOrder == old.AdministratorsOrder && string(q.Administrators) == string(old.Administrators) {
 		return err
 	}
 	if all.Clusters == nil {
@@ -42,6 +44,27 @@ func (f *Dir) SaveQuorum(cluster Incarnation, q Quorum) error {
 	}
 	all.Clusters[cluster.key()] = q
 	return f.write(quorumFile, all)
+}
+
+// LearnFromStart notes that a cluster is new, so that all its orders are news.
+func (f *Dir) LearnFromStart(cluster Incarnation) error {
+	q, err := f.Quorum(cluster)
+	if err != nil || len(q.Administrators) > 0 {
+		return err
+	}
+	return f.SaveQuorum(cluster, Quorum{NextOrder: 1})
+}
+
+// LastChangeOfAdministrators returns the highest number that ReplaceAdministrators has got, or 0.
+func (f *Dir) LastChangeOfAdministrators(instance order.ID) (last uint64) {
+	entries, _ := os.ReadDir(f.dir) // then the stored list cannot be read either
+	for _, entry := range entries {
+		var n uint64
+		if _, err := fmt.Sscanf(entry.Name(), f.previousAdministratorsPrefix(instance)+"%d.der", &n); err == nil {
+			last = max(last, n)
+		}
+	}
+	return last
 }
 
 // Identities returns the crypto units that the workstation knows of this very incarnation.

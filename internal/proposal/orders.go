@@ -52,6 +52,8 @@ func checkChain(steps []Step) error {
 			return fmt.Errorf("has two orders of kind %v", s.Kind)
 		case s.Kind == order.Enroll && slices.ContainsFunc(s.Subject.Units, func(u order.UnitRef) bool { return !slices.Contains(s.Units, u) }):
 			return errors.New("enrolls a crypto unit that is not among the units of its order")
+		case s.Kind == order.Restore && len(s.Subject.Units) != 1: // nobody compares their fingerprints
+			return errors.New("restores a cluster with more than one crypto unit")
 		case n == 0:
 			continue
 		}

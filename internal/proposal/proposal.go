@@ -30,6 +30,9 @@ const (
 // proposal with the same ones.
 const ShortDigits = 20
 
+// NotJoined is in the problem of a proposal that only waits for a new node.
+const NotJoined = "has not joined yet"
+
 // Short returns the form of an ID that people see.
 func Short(id order.Digest) string { return id.String()[:ShortDigits] }
 

@@ -38,16 +38,20 @@ type Ceremony struct {
 	// came back.
 	Submitted bool
 
-	shownAdministrators string // the administrators that were printed last
-	orderWritten        bool   // the file of --order was written
-	isProposed          bool   // others must sign before anything happens
-	knowsAdministrators bool   // see CheckAdministrators
-	learnedBelow        uint64 // learn has seen the orders below this number
+	shownAdministrators string   // the administrators that were printed last
+	orderWritten        bool     // the file of --order was written
+	isProposed          bool     // others must sign before anything happens
+	trusted             []byte   // the administrators (DER) that the workstation knows
+	proposed            [][]byte // the messages of the last call of Propose
+	learnedBelow        uint64   // learn has seen the orders below this number
 }
 
 // Action returns the library's action for a command.
 func Action(s command.Streams, do func(context.Context, *Ceremony) error) urfave.ActionFunc {
 	return command.Action(s, func(ctx context.Context, i *command.Invocation) error {
+		if err := cmp.Or(i.CheckRequires(flagOrderLife, FlagOrder), i.CheckExclusive(flagProposalLife, FlagOrder)); err != nil {
+			return err
+		}
 		c := &Ceremony{Session: &signing.Session{Invocation: i}}
 		if i.Has(FlagOrder) && hasFlag(i, flagOrderLife) {
 			i.BeforeResult = c.checkOrderWritten

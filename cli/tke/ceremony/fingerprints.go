@@ -127,7 +127,13 @@ func (c *Ceremony) CheckRequestUnits(r *signrequest.SigningRequest) error {
 	cluster, named, added := r.Incarnation(), r.NamedUnits(), r.AddedUnits()
 	isAdded := func(n uint32, identity order.Identity) bool { return added[n] == identity }
 	if r.IsRestore() { // its crypto units were part of the lost cluster, so there is nothing to compare
-		return cmp.Or(c.Dir.CheckRestored(r.Order), c.CheckAddedUnits(added, false))
+		if err := c.Dir.CheckRestored(r.Order); err != nil {
+			return err
+		}
+		if known, err := c.Dir.Identities(workstation.Incarnation{Instance: r.Instance, Number: r.Order.Subject.Incarnation}); len(r.Later) > 0 && len(known) > 1 {
+			return cmp.Or(err, errors.New("this restore was done before, and its further orders would change that running cluster: nothing was signed"))
+		}
+		return c.CheckAddedUnits(added, false)
 	}
 	if len(r.Later) > 0 {
 		maps.DeleteFunc(named, isAdded)

@@ -23,7 +23,7 @@ type knowledge struct {
 // after returns what follows from signed orders (DER). An order counts only if it is for this
 // cluster, is news, and has the signatures of a quorum that the workstation knows.
 func (k knowledge) after(cluster workstation.Incarnation, orders [][]byte) knowledge {
-	last := uint64(0)
+	k.units = maps.Clone(k.units)
 	for _, der := range orders {
 		signed, err := order.DecodeSignedOrder(der)
 		list, listErr := order.DecodeAdministrators(k.Administrators)
@@ -31,69 +31,86 @@ func (k knowledge) after(cluster workstation.Incarnation, orders [][]byte) knowl
 			continue
 		}
 		o, err := signed.Verify(list)
-		if err != nil || o.IsDerived() || o.Instance != cluster.Instance || o.Incarnation != cluster.Number || o.Number < max(k.NextOrder, last+1) {
-			continue
-		}
-		isKnown := func(u order.UnitRef) bool { return k.units[u.Number] == u.Identity }
-		switch {
-		case o.Kind == order.ChangeAdministrators:
-			k.Administrators = o.Subject.Administrators
-		// Without NextOrder, only the removal of a known unit proves that an order is news.
-		case o.Kind == order.Unenroll && (k.NextOrder > 0 || slices.ContainsFunc(o.Subject.Units, isKnown)), o.Kind == order.Enroll && k.NextOrder > 0:
-			k.units, k.NextOrder = Identities(proposal.UnitsAfter(o)), o.Number
-		default:
-			continue
-		}
-		if last, k.learned = o.Number, append(k.learned, o); k.NextOrder > 0 {
-			k.NextOrder = o.Number + 1
+		if err == nil && o.Instance == cluster.Instance && o.Incarnation == cluster.Number && o.Number >= k.NextOrder && o.Number > k.AdministratorsOrder {
+			k.apply(o)
 		}
 	}
 	return k
 }
 
+func (k *knowledge) apply(o *order.Order) {
+	isKnown := func(u order.UnitRef) bool { return k.units[u.Number] == u.Identity }
+	// Without NextOrder, only the removal of a known unit proves that an order is news.
+	isNews := k.NextOrder > 0 || o.Kind == order.Unenroll && slices.ContainsFunc(o.Subject.Units, isKnown)
+	if o.Kind == order.ChangeAdministrators {
+		k.Administrators, k.AdministratorsOrder, k.learned = o.Subject.Administrators, o.Number, append(k.learned, o)
+	} else if o.Kind != order.Enroll && o.Kind != order.Unenroll {
+		return
+	}
+	if !isNews {
+		return
+	}
+	// The signers have compared the fingerprints of the units that they enroll, but perhaps no others.
+	left := Identities(proposal.UnitsAfter(o))
+	maps.DeleteFunc(k.units, func(n uint32, identity order.Identity) bool { return left[n] != identity })
+	if k.NextOrder = o.Number + 1; o.Kind == order.Enroll {
+		maps.Copy(k.units, Identities(o.Subject.Units))
+	}
+}
+
+func (c *Ceremony) readKnowledge() (k knowledge, err error) {
+	if k.units, err = c.Dir.Identities(IncarnationOf(c.Cluster)); err == nil {
+		k.Quorum, err = c.Dir.Quorum(IncarnationOf(c.Cluster))
+	}
+	return k, err
+}
+
 // learn updates the crypto units and administrators that the workstation knows, from orders that a
 // quorum has signed. It takes nothing on a node's word: what stays different fails a later check.
 func (c *Ceremony) learn(ctx context.Context) error {
-	cluster := IncarnationOf(c.Cluster)
-	known, err := c.Dir.Identities(cluster)
-	shown, wrong := InstanceUnits(c.Cluster)
-	if err != nil || wrong != nil || len(known) == 0 || !c.Cluster.TakesProposals {
-		return nil //nolint:nilerr // the check of the identities reports both
+	if !c.Cluster.TakesProposals {
+		return nil
 	}
-	k := knowledge{units: known}
-	if k.Quorum, err = c.Dir.Quorum(cluster); err != nil {
+	k, err := c.readKnowledge()
+	if err != nil || len(k.units) == 0 {
 		return err
 	}
-	isFirst := len(k.Administrators) == 0
+	cluster, isFirst := IncarnationOf(c.Cluster), len(k.Administrators) == 0
 	if isFirst {
-		k.Administrators = c.storedAdministrators(cluster)
+		if k.Administrators = c.storedAdministrators(cluster); cluster.Number == 1 { // a restore uses numbers again
+			k.AdministratorsOrder = c.Dir.LastChangeOfAdministrators(cluster.Instance)
+		}
 	}
 	hasList := func(k knowledge) bool { return bytes.Equal(k.Administrators, c.Cluster.Administrators) }
 	now := k
-	if !hasList(k) || !maps.Equal(known, Identities(shown)) {
+	if shown, _ := InstanceUnits(c.Cluster); !hasList(k) || !maps.Equal(k.units, Identities(shown)) {
 		changes, err := c.Admin.SignedChanges(ctx)
 		if err != nil {
 			return err
 		}
 		if now = k.after(cluster, changes.Orders); isFirst && !hasList(now) {
-			if !c.isReportedByMost(ctx, known) {
+			// Reports can be old, so they replace a stored list only if a restore may have changed it.
+			if len(k.Administrators) > 0 && cluster.Number == 1 || !c.isReportedByMost(ctx, k.units) {
 				return nil
 			}
 			k.Administrators = c.Cluster.Administrators
 			now = k.after(cluster, changes.Orders)
 		}
 	}
-	if err := c.saveLearned(cluster, now, known); err != nil {
+	return c.saveLearned(cluster, now, k.units)
+}
+
+// learnFrom is learn for orders (DER) that this command has seen accepted. From then on no node can
+// keep them from the workstation.
+func (c *Ceremony) learnFrom(orders ...[]byte) error {
+	if c.Dir == nil || !c.Cluster.TakesProposals {
+		return nil
+	}
+	k, err := c.readKnowledge()
+	if err != nil {
 		return err
 	}
-	if hasList(now) && maps.Equal(now.units, Identities(shown)) {
-		now.NextOrder = max(now.NextOrder, c.Cluster.NextNumber) // too high a number only makes the workstation learn less
-	}
-	if err := c.Dir.SaveQuorum(cluster, now.Quorum); err != nil && len(now.learned) > 0 { // otherwise the directory may be read-only
-		return err
-	}
-	c.knowsAdministrators = hasList(now)
-	return nil
+	return c.saveLearned(IncarnationOf(c.Cluster), k.after(IncarnationOf(c.Cluster), orders), k.units)
 }
 
 // storedAdministrators returns the list (DER) with which this workstation checks receipts, or nil.
@@ -126,7 +143,8 @@ func (c *Ceremony) saveLearned(cluster workstation.Incarnation, k knowledge, bef
 			}
 		}
 	}
-	if maps.Equal(before, k.units) {
+	if c.trusted = k.Administrators; maps.Equal(before, k.units) {
+		_ = c.Dir.SaveQuorum(cluster, k.Quorum) // the directory may be read-only, and the next command tries again
 		return nil
 	}
 	for _, n := range slices.Sorted(maps.Keys(k.units)) {
@@ -134,7 +152,10 @@ func (c *Ceremony) saveLearned(cluster workstation.Incarnation, k knowledge, bef
 			command.PrintLine(c.HumanOutput(), "This workstation now knows crypto unit %d, which a quorum has added.", n)
 		}
 	}
-	return c.Dir.SetIdentities(cluster, k.units)
+	if err := c.Dir.SetIdentities(cluster, k.units); err != nil {
+		return err
+	}
+	return c.Dir.SaveQuorum(cluster, k.Quorum)
 }
 
 // saveAdministrators stores the administrators of an order, for the check of receipts.
@@ -154,7 +175,7 @@ func (c *Ceremony) saveAdministrators(o *order.Order) error {
 // CheckAdministrators returns an error unless the administrators that the cluster shows follow from
 // what the workstation knows. Otherwise a node could invent the people who have signed already.
 func (c *Ceremony) CheckAdministrators(ctx context.Context) error {
-	if !c.knowsAdministrators {
+	if !bytes.Equal(c.trusted, c.Cluster.Administrators) {
 		units, err := InstanceUnits(c.Cluster)
 		if err == nil {
 			err = c.CheckFingerprints(IncarnationOf(c.Cluster), Identities(units))
@@ -166,7 +187,7 @@ func (c *Ceremony) CheckAdministrators(ctx context.Context) error {
 			return err
 		}
 	}
-	if !c.knowsAdministrators {
+	if !bytes.Equal(c.trusted, c.Cluster.Administrators) {
 		return errors.New("neither a signed order nor most crypto units confirm the administrators that the node shows, so nothing was signed: " +
 			"use another node (--address), or have the order written to a file (--order)")
 	}

@@ -47,4 +47,8 @@ func TestAWorkstationLearnsOnlyWhatAQuorumHasSignedSince(t *testing.T) {
 			t.Errorf("%s: the workstation knows %v", name, got)
 		}
 	}
+	k := knowledge{Quorum: workstation.Quorum{Administrators: cryptounittest.Encode(ours), NextOrder: 1}, units: Identities([]order.UnitRef{old})}
+	if got := k.after(workstation.Incarnation{Instance: order.ID{1}, Number: 1}, [][]byte{removal}).units; len(got) > 0 {
+		t.Errorf("a removal has taught the workstation a unit whose fingerprint nobody has compared: %v", got)
+	}
 }

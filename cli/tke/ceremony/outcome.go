@@ -13,7 +13,6 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/tke/signrequest"
-	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 )
@@ -144,11 +143,6 @@ type (
 func (c *Ceremony) FinishAdministrators(ctx context.Context, o *order.Order, digest, message string) error {
 	if err := c.saveAdministrators(o); err != nil {
 		return err
-	}
-	if c.knowsAdministrators { // from now on no node can bring the previous ones back
-		if err := c.Dir.SaveQuorum(IncarnationOf(c.Cluster), workstation.Quorum{Administrators: o.Subject.Administrators, NextOrder: o.Number + 1}); err != nil {
-			return err
-		}
 	}
 	if err := c.WaitForAdministrators(ctx, o.Units, o.Subject.Administrators); err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"tumbler/api/client"
@@ -31,7 +32,7 @@ func isTooFew(err error) bool {
 // signatures. The command then ends with command.ExitDegraded, so that a script does not go on.
 func (c *Ceremony) signAndPropose(ctx context.Context, r *signrequest.SigningRequest) error {
 	p, isKnown := c.findEqual(r)
-	if isKnown && !c.Has(flagOrderLife) {
+	if isKnown && !c.Has(flagProposalLife) {
 		c.Infof("This is proposed already: nothing was signed.")
 	} else {
 		end, err := c.endOfOrderFile()
@@ -88,7 +89,7 @@ func (c *Ceremony) Propose(ctx context.Context, r *signrequest.SigningRequest) (
 	if err != nil {
 		return client.Proposal{}, err
 	}
-	c.Submitted = true
+	c.Submitted, c.proposed = true, messages
 	p, err := c.Admin.Propose(ctx, messages)
 	p.ID, p.Summary, p.Messages = proposal.Short(content.ID()), content.Summary(), nil // people pass the ID on, so no node may choose it
 	return p, err
@@ -128,10 +129,10 @@ func (c *Ceremony) FollowProposal(ctx context.Context, p client.Proposal) (clien
 		switch {
 		case p.Problem == "":
 			progress.ShowState("The proposal " + p.Progress)
-		case p.Accepted > 0: // a new node can need long for a large key store
+		case p.Accepted > 0 && strings.Contains(p.Problem, proposal.NotJoined): // a new node can need long for a large key store
 			progress.ShowState("Waiting: " + p.Problem)
 		default:
-			return p, fmt.Errorf("%w: proposal %s has all its signatures, but cannot start: %s. The leader keeps trying until %s; to stop that, run `tumbler tke order withdraw %[2]s`",
+			return p, fmt.Errorf("%w: proposal %s has all its signatures, but cannot go on: %s. The leader keeps trying until %s; to stop that, run `tumbler tke order withdraw %[2]s`",
 				command.ErrIncomplete, p.ID, p.Problem, command.FormatTime(p.Expires))
 		}
 		pause(ctx, unitPollInterval)
@@ -147,6 +148,9 @@ func (c *Ceremony) FollowProposal(ctx context.Context, p client.Proposal) (clien
 	}
 	if progress.Stop(); p.State != client.ProposalDone {
 		return p, EndedError(p)
+	}
+	if err := c.learnFrom(c.proposed...); err != nil {
+		return p, err
 	}
 	return p, poll(ctx, unitTimeout, func() (string, error) { return "", c.Open(ctx) })
 }
@@ -185,8 +189,12 @@ func (c *Ceremony) SignAndCarryOut(ctx context.Context, orders []order.Order, qu
 	if err != nil {
 		return err
 	}
-	r.ShowOrders(c.HumanOutput())
+	if err := c.CheckContinuation(r); err != nil {
+		return err
+	}
 	c.WarnAboutRequest(ctx, r)
+	r.ShowOrders(c.HumanOutput())
+	r.ShowSideEffects(c.HumanOutput())
 	if err := c.Confirm("%s", question); err != nil {
 		return err
 	}
@@ -198,6 +206,25 @@ func (c *Ceremony) SignAndCarryOut(ctx context.Context, orders []order.Order, qu
 		return err
 	}
 	return c.FinishProposal(ctx, p)
+}
+
+// CheckContinuation returns an error if a request continues another schedule than a quorum has
+// signed. Otherwise a node could add rotations of its own choice to a change of nodes.
+func (c *Ceremony) CheckContinuation(r *signrequest.SigningRequest) error {
+	for _, step := range r.Steps() {
+		if step.Since.IsZero() {
+			continue
+		}
+		var old *order.Order
+		signed, err := order.DecodeSignedOrder(c.Cluster.SignedStandingOrder)
+		if err == nil {
+			old, err = signed.Verify(r.Administrators)
+		}
+		if err != nil || old.Instance != step.Instance || old.Incarnation != step.Incarnation || old.Schedule.String() != step.Schedule.String() || old.Schedule.Keep != step.Schedule.Keep {
+			return errors.New("no quorum has signed the standing order that is to go on, so nothing was signed: use another node (--address)")
+		}
+	}
+	return nil
 }
 
 // WarnAboutRequest prints the side effects of a request that only the cluster knows.
@@ -247,7 +274,7 @@ func (c *Ceremony) WarnAboutOtherOrders(r *signrequest.SigningRequest) {
 // CheckNoChangeOfNodes returns an error if an order would end a change of nodes halfway.
 func (c *Ceremony) CheckNoChangeOfNodes(o *order.Order) error {
 	for _, p := range c.Cluster.Proposals {
-		if p.Accepted > 0 && o.Number >= c.Cluster.NextNumber && o.Kind != order.Cancel && o.Kind != order.EndStanding {
+		if p.Accepted > 0 && p.Missing == 0 && o.Number >= c.Cluster.NextNumber && o.Kind != order.Cancel && o.Kind != order.EndStanding {
 			return fmt.Errorf("proposal %s (%s) %s. Wait for it, or withdraw it (`tumbler tke order withdraw %[1]s`)", p.ID, p.Summary, p.Progress)
 		}
 	}

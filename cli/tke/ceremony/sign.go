@@ -27,6 +27,7 @@ const FlagOrder = "order"
 
 const (
 	flagOrderLife     = "order-life"
+	flagProposalLife  = "proposal-life"
 	fileOrderLifetime = 24 * time.Hour
 	maxOrderLifetime  = 30 * 24 * time.Hour
 	minOrderLifetime  = time.Minute
@@ -37,7 +38,8 @@ const (
 func OrderFlags(own ...urfave.Flag) []urfave.Flag {
 	return signing.SignFlags(append(own,
 		command.StringFlag(FlagOrder, "write the order to this new `FILE` instead of submitting it. To sign it too, give --keynum. Then use `tke order sign` and `tke order submit`"),
-		command.StringFlag(flagOrderLife, "how long others can sign a proposal, or a file of --order can be submitted. `DURATION` from 1m to 720h, 24h by default"),
+		command.StringFlag(flagOrderLife, "with --order: how long the order can be submitted. `DURATION` from 1m to 720h, 24h by default"),
+		command.StringFlag(flagProposalLife, "how long others can sign, if the keys here are no quorum. `DURATION` from 1m to 720h, 24h by default"),
 	)...)
 }
 
@@ -107,7 +109,7 @@ func (c *Ceremony) SignAndSubmit(ctx context.Context, o order.Order) (digest str
 // Submit signs an order with keys and submits it. It returns the order's digest.
 func (c *Ceremony) Submit(ctx context.Context, o order.Order, keys []signing.SignatureKey) (digest string, err error) {
 	signed, err := SignOrder(o, keys)
-	if err != nil {
+	if err := cmp.Or(c.CheckNoChangeOfNodes(&o), err); err != nil {
 		return "", err
 	}
 	answer, err := c.SubmitSigned(ctx, signed)
@@ -126,7 +128,13 @@ func (c *Ceremony) SubmitSigned(ctx context.Context, signed order.SignedOrder) (
 	if digest := signed.Digest().String(); err == nil && answer.Digest != digest {
 		err = fmt.Errorf("order %s was submitted, and the node says that order %s was accepted: ask another node (`tumbler tke rotation status --address`)", ShortDigest(digest), ShortDigest(answer.Digest))
 	}
-	return answer, err
+	if err != nil {
+		return answer, err
+	}
+	if o, err := signed.Decode(); err == nil && o.Kind == order.Init && c.Cluster.CurrentPattern == "" && c.Dir != nil {
+		return answer, c.Dir.LearnFromStart(IncarnationOf(c.Cluster))
+	}
+	return answer, c.learnFrom(der)
 }
 
 // SignOrder signs an order with keys.
@@ -227,12 +235,16 @@ func (c *Ceremony) WriteOrder(o order.Order, list *order.Administrators) (err er
 
 // endOfOrderFile returns until when a proposal or the file of --order can be submitted.
 func (c *Ceremony) endOfOrderFile() (time.Time, error) {
-	life, err := c.Duration(flagOrderLife, fileOrderLifetime)
+	flag := flagOrderLife
+	if c.Has(flagProposalLife) {
+		flag = flagProposalLife
+	}
+	life, err := c.Duration(flag, fileOrderLifetime)
 	if err != nil {
 		return time.Time{}, err
 	}
 	if life < minOrderLifetime || life > maxOrderLifetime {
-		return time.Time{}, c.UsageErrorf("--%s %s is not from 1m to 720h", flagOrderLife, life)
+		return time.Time{}, c.UsageErrorf("--%s %s is not from 1m to 720h", flag, life)
 	}
 	if err := checkClock(c.Cluster, failpoint.Now()); err != nil {
 		return time.Time{}, err

@@ -58,7 +58,7 @@ func withdrawCommand(s command.Streams) *urfave.Command {
 		Usage:     "Withdraw a proposal",
 		ArgsUsage: "ID",
 		Description: "The cluster collects no more signatures for it, and submits none of its further orders. What was done stays done. The signatures that it has stay valid\n" +
-			"until it expires.\n\nExample:\n   tumbler tke order withdraw 5f0c6f1be2a84d0c9f3a",
+			"until it expires.\n\nExample:\n   tumbler tke order withdraw 5f0c6f1b",
 		Flags:  command.AdminFlags(),
 		Action: command.AdminAction(s, withdraw),
 	}
@@ -132,6 +132,9 @@ func signProposal(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	p, r, err := c.ReadProposal(ctx, id)
+	if r != nil {
+		err = c.CheckAdministrators(ctx)
+	}
 	if err == nil && p.State == client.ProposalSigning {
 		p, err = addSignature(ctx, c, r, p)
 	} else if err == nil {
@@ -157,7 +160,7 @@ func addSignature(ctx context.Context, c *ceremony.Ceremony, r *signrequest.Sign
 	if r.IsRestore() || r.Incarnation() != ceremony.IncarnationOf(c.Cluster) {
 		return p, fmt.Errorf("proposal %s is for another cluster, or for a restore: nothing was signed. Withdraw it", p.ID)
 	}
-	if err := c.CheckAdministrators(ctx); err != nil {
+	if err := c.CheckContinuation(r); err != nil {
 		return p, err
 	}
 	command.PrintLine(c.HumanOutput(), "PROPOSAL %s: %s", p.ID, p.Summary)

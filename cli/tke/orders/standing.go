@@ -151,7 +151,7 @@ func endStanding(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	s := c.Cluster.StandingOrder
-	if s == nil || !s.InForce {
+	if s == nil || !s.InForce && s.Since.IsZero() { // with Since, a change of nodes would continue it
 		return c.PrintOK(standingOutput{s}, "No standing order is in force: nothing was signed.")
 	}
 	o, err := c.Draft(order.EndStanding)

@@ -139,6 +139,8 @@ func proposeLoadOrder(ctx context.Context, c *ceremony.Ceremony, o order.Order) 
 	}
 	if given {
 		o.Suite = suite
+	} else if parts, _ := c.Dir.KeyParts(); slices.ContainsFunc(parts, func(p workstation.KeyPartInfo) bool { return p.Card != "" }) {
+		return c.UsageErrorf("other administrators must sign before a smart card is opened: give the --%s that all cards support", flagSuite)
 	}
 	c.Infof("No key part is loaded yet: repeat this command when the order has all its signatures.")
 	_, err = c.SignAndSubmit(ctx, o)

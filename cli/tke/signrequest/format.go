@@ -26,8 +26,7 @@ func (r *SigningRequest) Show(w io.Writer) {
 	}
 	ShowAdministrators(w, r.Administrators)
 	r.showSetup(w)
-	r.showRemovedKeys(w)
-	r.showSideEffects(w)
+	r.ShowSideEffects(w)
 	if r.Order != nil && r.Order.RetiredKey == order.AfterBreakIn {
 		ShowBreakInCosts(w)
 	}
@@ -182,8 +181,9 @@ func (r *SigningRequest) removesKeys() bool {
 	return removesKeys(r.Order) || slices.ContainsFunc(r.Later, func(s Step) bool { return removesKeys(s.Order) && s.Since.IsZero() })
 }
 
-// showSideEffects prints what follows from a request, whatever a node says.
-func (r *SigningRequest) showSideEffects(w io.Writer) {
+// ShowSideEffects prints what follows from a request, whatever a node says.
+func (r *SigningRequest) ShowSideEffects(w io.Writer) {
+	r.showRemovedKeys(w)
 	for _, s := range r.Steps() {
 		if s.Kind == order.Unenroll {
 			command.PrintLine(w, "A removed node stops, and so do its backups. Its disk keeps the master keys and its audit log.")
