@@ -40,7 +40,7 @@ func TestCommandsWithoutAQuorumPropose(t *testing.T) {
 	}
 	before := c.identity(1)
 	p := c.mustPropose("tke", "cryptounit-zeroize", "--units", "2", "--yes")
-	c.openApp().mustShow("tumbler tke order sign " + p.ID)
+	c.openApp().see("tumbler tke order sign " + p.ID)
 	if c.mustRun("y\n", "tke", "order", "sign", "--keynum", "3"); c.identity(1) == before || len(c.orders) > 0 {
 		t.Errorf("the last signature must zeroize the unit, and no order must be accepted: %v", c.orders)
 	}

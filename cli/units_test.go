@@ -238,15 +238,15 @@ func TestZeroizeMakesANewUnit(t *testing.T) {
 	}
 	var shown struct{ Units []ceremony.ZeroizedUnit }
 	was := p.identity(1)
+	p.mustPropose("tke", "cryptounit-zeroize", "--units", "2", "--yes") // one signature erases nothing
 	if err := json.Unmarshal([]byte(p.mustRun("", "tke", "cryptounit-zeroize", "--units", "2", "--yes", "--output", "json")), &shown); err != nil ||
 		len(shown.Units) != 1 || shown.Units[0] != (ceremony.ZeroizedUnit{Number: 2, PreviousIdentity: was, Identity: p.identity(1)}) {
 		t.Errorf("the JSON output: %+v, %v", shown, err)
 	}
 	for wantText, args := range map[string][]string{
-		"no CRYPTO UNIT NUM was given":                           nil,
-		"there is no crypto unit 9":                              {"--units", "9", "--yes"},
-		"give --yes":                                             {"--units", "1"},
-		"signing needs 2 administrators":                         {"--units", "1", "--yes", "--keynum", "2"},
+		"no CRYPTO UNIT NUM was given": nil,
+		"there is no crypto unit 9":    {"--units", "9", "--yes"},
+		"give --yes":                   {"--units", "1"},
 		"no other crypto unit that answers holds the master key": {"--units", "1", "--yes"},
 		"cannot be used with --order":                            {"--units", "1", "--yes", "--order", "zeroize.order", "--destroy-master-key", p.pattern().String()},
 		"can only be used with --order":                          {"--units", "1", "--yes", "--order-life", "1h"},

@@ -60,6 +60,7 @@ func TestTextFromOthers(t *testing.T) {
 	const hostile = "\"'><img src=x>\r\rdata: </script><b>\u202eabc\x00"
 	change := func(o *client.Overview) {
 		o.Node.Location, o.Node.NotReady, o.Warnings, o.Signatures.Administrators = hostile, hostile, []string{hostile}, []string{hostile}
+		o.Proposals = []client.Proposal{{ID: hostile, ProposedBy: hostile, Summary: hostile, Progress: hostile, Missing: 1}}
 		o.StandingOrder = &client.StandingOrder{Summary: hostile}
 		for i := range o.Units {
 			u := &o.Units[i]

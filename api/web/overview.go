@@ -45,6 +45,7 @@ type overviewBody struct {
 	HasMasterKey  bool
 	History       []pastRotation
 	StandingOrder *client.StandingOrder
+	Proposals     []client.Proposal
 	Unsaved       *client.Unsaved
 	Margin        *client.Margin
 	Notifications []theme.Notice
@@ -125,7 +126,7 @@ func startCommands(o client.Overview, units []uint32, then string) (all []theme.
 func describe(o client.Overview, now time.Time) overviewBody {
 	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Attention: warnings(o.Warnings),
 		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
-	p.StandingOrder, p.Unsaved, p.Margin = o.StandingOrder, o.Unsaved, o.Margin
+	p.StandingOrder, p.Unsaved, p.Margin, p.Proposals = o.StandingOrder, o.Unsaved, o.Margin, o.Proposals
 	for _, r := range o.History {
 		p.History = append(p.History, newPastRotation(r))
 	}

@@ -110,7 +110,7 @@ func TestAQuarantinedKeyIsRestored(t *testing.T) {
 	}
 	c.StartRotation()
 	c.WaitRotationState(client.StateBlocked)
-	mustFail(t, c, "signing needs 2 administrators", "tke", "rotation", "quarantine", "--yes", "--keynum", "1")
+	mustFail(t, c, "WAITING FOR SIGNATURES", "tke", "rotation", "quarantine", "--yes", "--keynum", "1")
 	c.MustRun("tke", "rotation", "quarantine", "--yes")
 	c.WaitRotationState(client.StateComplete)
 	c.MustRun("tke", "rotation", "quarantine", "--yes") // repeating the command succeeds, although the key is already quarantined

@@ -56,8 +56,8 @@ func withdrawCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:      "withdraw",
 		Usage:     "Withdraw a proposal",
-		ArgsUsage: "ID",
-		Description: "The cluster collects no more signatures for it, and submits none of its further orders. What was done stays done. The signatures that it has stay valid\n" +
+		ArgsUsage: "PROPOSAL",
+		Description: "PROPOSAL is an ID from `tumbler tke order list`, or its beginning. The cluster collects no more signatures for it, and submits none of its further orders. What was done stays done. The signatures that it has stay valid\n" +
 			"until it expires.\n\nExample:\n   tumbler tke order withdraw 5f0c6f1b",
 		Flags:  command.AdminFlags(),
 		Action: command.AdminAction(s, withdraw),
