@@ -82,7 +82,7 @@ var (
 	ErrLostLog = errors.New("the node does not have the log with which it became a member, so it cannot vote: if a disk is missing, " +
 		"mount it and restart the node. " +
 		"If the log is lost, remove the node and join it again with a new token: remove it with `tumbler cluster leave --number N` on another node " +
-		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units N`")
+		"if its data directory still has the old unit/. A new node only waits until administrators have signed `tumbler node replace N`")
 
 	// ErrLogCopied means that the log is a copy, or was overwritten with an older copy. Votes and
 	// entries that the node has confirmed may be missing in it.

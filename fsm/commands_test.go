@@ -138,9 +138,9 @@ func sampleCommands() []sample {
 			Find:     Find{ID: id, Key: &Key{ID: id}, Version: &KeyVersion{Number: 2}, Record: &VaultRecord{ID: id}, DataKey: &DataKey{Key: id}, Material: []Material{{ID: id}}},
 			Position: IntakePosition{digest, 123}, Previous: Digest{124}, ExpectedRevision: 125, InstanceRevision: 126, Tag: AuthTag{127}, At: 128,
 		}},
-		{"", &PutProposal{Messages: [][]byte{{129}}, Administrators: []byte{130}, At: 131, By: "b"}},
-		{"", &EndProposal{ID: digest, At: 132, By: "b", Submitted: true, OnlyIfDue: true}},
-		{"", &NoteProposal{ID: digest, Problem: "p"}},
+		{"fc880b86f33f7e6f", &PutProposal{Messages: [][]byte{{129}}, Administrators: []byte{130}, At: 131, By: "b"}},
+		{"d8aea063a3d4d2ec", &EndProposal{ID: digest, At: 132, By: "b", Submitted: true, OnlyIfDue: true}},
+		{"93c4a2aec7549ad9", &NoteProposal{ID: digest, Problem: "p"}},
 	}
 }
 

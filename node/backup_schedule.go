@@ -13,6 +13,7 @@ import (
 	"tumbler/audit"
 	"tumbler/backup"
 	"tumbler/backup/schedule"
+	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
@@ -226,6 +227,9 @@ func (n *Node) keptBackups(ctx context.Context) client.KeptBackups {
 	for _, a := range callAll(ctx, n.cluster, asked, callKeptBackups, nil) {
 		var one client.KeptBackups
 		if err := cmp.Or(a.err, json.Unmarshal(a.body, &one)); err != nil {
+			if errors.Is(err, cluster.ErrUnreachable) { // the status has the details
+				err = cluster.ErrUnreachable
+			}
 			one.Problems = []string{fmt.Sprintf("node %d has not listed its backups: %v", a.node, err)}
 		}
 		all.Problems = append(all.Problems, one.Problems...)

@@ -37,7 +37,8 @@ type JoinPlan struct {
 	Expires time.Time   `json:"expires"`          // after this time the node does not create the cluster, and the tokens are not valid
 	Token   string      `json:"token,omitempty"`  // join token, unless the node creates the cluster
 	Create  *NewCluster `json:"create,omitempty"` // not nil if the node creates the cluster
-	// AfterOrder says that the cluster admits the node only after administrators have signed for it.
+	// AfterOrder says that the cluster admits the node only after administrators have signed for
+	// it.
 	AfterOrder bool `json:"after_order,omitempty"`
 	// Admit is only for a node that is restored from a backup. It has the tokens of the other
 	// nodes, which were invited before the restore.

@@ -305,8 +305,5 @@ func (p *peerMonitor) waitForTime(ctx context.Context) error {
 func (p *peerMonitor) startCommand(number uint32) string {
 	stored, _ := p.installations.Load(number)
 	its, _ := stored.(installation.Installation)
-	if its == (installation.Installation{}) {
-		its = p.installation.OfOthers()
-	}
-	return its.StartCommand(number)
+	return p.installation.Trust(its).StartCommand(number)
 }

@@ -125,13 +125,15 @@ func (s *Server) addProposals(out *client.Status, v *fsm.View) {
 	}
 }
 
-// isStandingOrderPaused reports whether the standing order has ended only until a change of nodes
-// is complete.
-func (s *Server) isStandingOrderPaused(v *fsm.View) bool {
-	all, _ := v.Proposals(s.now(), false) // addProposals reports the error
-	return v.StandingOrder().Paused && slices.ContainsFunc(all, func(p fsm.ProposalState) bool {
-		return p.End == 0 && p.Missing == 0 && p.Content.ContinuesStandingOrder()
-	})
+// replacementWarning returns "" unless an open proposal replaces the node with this number.
+func (s *Server) replacementWarning(v *fsm.View, number uint32) string {
+	all, _ := s.listProposals(v, false) // addProposals reports the error
+	for _, p := range all {
+		if slices.Contains(p.Adds, number) {
+			return fmt.Sprintf("node %d is being replaced: proposal %s %s (`tumbler tke order sign %[2]s`)", number, p.ID, p.Progress)
+		}
+	}
+	return ""
 }
 
 func proposalOf(p fsm.ProposalState) client.Proposal {
@@ -145,7 +147,7 @@ func proposalOf(p fsm.ProposalState) client.Proposal {
 			out.MaySign = append(out.MaySign, a.Name)
 		}
 	}
-	if p.NextOrder() != nil {
+	if out.Adds = unitNumbers(p.Content.Changed(order.Enroll)); p.NextOrder() != nil {
 		out.Problem = p.Problem
 	}
 	out.State, out.Progress = proposalProgress(p, out.MaySign)
@@ -172,6 +174,8 @@ func proposalProgress(p fsm.ProposalState, maySign []string) (state, words strin
 	switch step := p.Done; {
 	case p.Missing == 1:
 		return client.ProposalSigning, "needs the signature of " + strings.Join(maySign, " or ")
+	case p.Missing > 1 && p.Missing == len(maySign):
+		return client.ProposalSigning, "needs the signatures of " + joinNames(maySign)
 	case p.Missing > 1:
 		return client.ProposalSigning, fmt.Sprintf("needs the signatures of %d of %s", p.Missing, joinNames(maySign))
 	case len(p.Content.Orders) == 0:

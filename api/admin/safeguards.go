@@ -41,9 +41,6 @@ func (s *Server) addSafeguards(out *client.Status, v *fsm.View) {
 		out.Warnings = append(out.Warnings, "cannot read the settings of the nodes: "+err.Error())
 	}
 	for _, g := range gaps {
-		if g.Name == safeguard.StandingOrder && s.isStandingOrderPaused(v) {
-			continue
-		}
 		text := g.Problem + ": " + g.Advice
 		if v.Cluster().FeatureLevel >= fsm.ProposalLevel {
 			when := "If that is intended"

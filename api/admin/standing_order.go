@@ -9,6 +9,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/safeguard"
 	"tumbler/internal/standing"
 )
 
@@ -64,7 +65,7 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 		}
 		out.EndedBecause = whyStandingOrderEnded(by)
 		out.Summary = fmt.Sprintf("ended on %s, because %s", out.Ended.Format(time.DateOnly), out.EndedBecause)
-		if s.isStandingOrderPaused(v) {
+		if safeguard.IsStandingOrderPaused(v) {
 			out.Summary = fmt.Sprintf("%v; goes on after the change of nodes", o.Schedule)
 		}
 		return out, nil

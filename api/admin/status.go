@@ -42,7 +42,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 			out.Cluster.Leader = m.Number
 		}
 		if m.LostLog {
-			out.Warnings = append(out.Warnings, lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader), isOpen))
+			out.Warnings = append(out.Warnings, cmp.Or(s.replacementWarning(v, m.Number), lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader), isOpen)))
 		}
 	}
 	if elsewhere := s.backend.Cluster.MembersInOtherCluster(); len(elsewhere) > 0 {
@@ -158,8 +158,8 @@ func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 	if isOrderOpen {
 		return text + ". If the disk is lost, first cancel the open order (`tumbler tke rotation cancel`). If it can no longer be cancelled, wait until it ends"
 	}
-	return text + fmt.Sprintf(". If the log is lost, remove the node and let it join again: remove it with `tumbler cluster leave --number %d` "+
-		"if its data directory still has unit/, otherwise with `tumbler tke unenroll --units %d`", number, number)
+	return text + fmt.Sprintf(". If it is a new node, run `tumbler node replace %d`, or go on with that. If only the log is lost, and its data directory still has unit/, "+
+		"remove it with `tumbler cluster leave --number %[1]d`, and let it join again", number)
 }
 
 // LeftBehindReason says what to do with a node whose fellow members, elsewhere, belong to another

@@ -56,7 +56,7 @@ func TestLostLogAdviceFitsTheState(t *testing.T) {
 		want   string
 		change func()
 	}{
-		{"`tumbler tke unenroll --units 2`", func() {}},
+		{"`tumbler node replace 2`", func() {}},
 		{"`tumbler tke rotation cancel`", func() { w.Submit(order.Init, nil) }},
 		{"mount it", func() { w.memberList[0].Leader = false }},
 	} {

@@ -32,6 +32,7 @@ type Proposal struct {
 	Missing    int       `json:"missing"`   // how many of those must sign
 	Orders     int       `json:"orders"`
 	Accepted   int       `json:"accepted"`           // how many of the orders the cluster has accepted
+	Adds       []uint32  `json:"adds,omitempty"`     // numbers of the crypto units that it enrolls
 	Problem    string    `json:"problem,omitempty"`  // why the next order cannot be submitted
 	Messages   [][]byte  `json:"messages,omitempty"` // signed orders, approvals or a revocation, DER
 }

@@ -86,7 +86,7 @@ func isSilent(a client.StatusAnswer) bool {
 func addressWarning(s client.Status, a client.StatusAnswer) string {
 	if isSilent(a) && s.Cluster.Bootstrapped && s.Cluster.Alive == s.Cluster.Members &&
 		!slices.ContainsFunc(s.Members, func(m client.Member) bool { return m.APIAddress == a.Address }) {
-		return fmt.Sprintf("this command gets no status from %s, and no member has that address: %v. If its node was removed or lost, add a new one with `tumbler setup invite`, or take it out of %s",
+		return fmt.Sprintf("this command gets no status from %s, and no member has that address: %v. If its node was removed or lost, add a new one with `tumbler node add`, or take it out of %s",
 			a.Address, a.Err, command.EnvAddress)
 	}
 	if a.Err != nil {

@@ -41,7 +41,7 @@ func TestVerdicts(t *testing.T) {
 			other(s, client.StatusAnswer{Err: errors.New("refused")})
 		},
 		"degraded: node 3 is not ready. The cluster serves keys | none": func(s *client.Survey) { s.Best.Members[2].Ready = false },
-		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1, and no member has that address: expired. If its node was removed or lost, add a new one with `tumbler setup invite`, or take it out of TUMBLER_ADDRESS": func(s *client.Survey) {
+		"degraded: 1 warning. The cluster serves keys | none | this command gets no status from b:1, and no member has that address: expired. If its node was removed or lost, add a new one with `tumbler node add`, or take it out of TUMBLER_ADDRESS": func(s *client.Survey) {
 			other(s, client.StatusAnswer{Err: errors.New("expired")})
 		},
 		"degraded: 1 warning. The cluster serves keys | none | node 4 at b:1 is not a member of this cluster": func(s *client.Survey) {

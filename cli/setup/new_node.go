@@ -64,14 +64,16 @@ func (n *nodeChange) meet(ctx context.Context, m member) error {
 func (n *nodeChange) hasToken(ctx context.Context, number uint32) bool {
 	all, _ := n.Admin.Tokens(ctx) // after an error the node gets another one
 	own := slices.DeleteFunc(all.Tokens, func(t client.Token) bool { return t.Unit != number || t.UsedBy != 0 })
-	return len(own) > 0 && !slices.ContainsFunc(own, func(t client.Token) bool { return t.ExpiresAt.Sub(n.Cluster.Now) < 48*time.Hour+n.chosenLife() })
+	return len(own) > 0 && !slices.ContainsFunc(own, func(t client.Token) bool { return t.ExpiresAt.Sub(n.Cluster.Now) < day+n.chosenLife() })
 }
 
-// chosenLife returns the time for signing that a flag gives, or 0. Signing checks the flags.
+const day = 24 * time.Hour
+
+// chosenLife returns the time for signing, and at least a day. Signing checks the flags.
 func (n *nodeChange) chosenLife() time.Duration {
-	ofFile, _ := n.Duration("order-life", 0)
-	ofProposal, _ := n.Duration("proposal-life", 0)
-	return min(max(ofFile, ofProposal, 0), maxValidity)
+	ofFile, _ := n.Duration("order-life", day)
+	ofProposal, _ := n.Duration("proposal-life", day)
+	return min(max(ofFile, ofProposal, day), maxValidity)
 }
 
 func askNewNode(ctx context.Context, newNode *client.Client) (client.Status, error) {
@@ -112,7 +114,7 @@ func (n *nodeChange) checkNewNode(status client.Status, m member) error {
 }
 
 func (n *nodeChange) joinPlan(ctx context.Context, m member) (node.JoinPlan, error) {
-	valid := min(defaultValidity+n.chosenLife(), maxValidity)
+	valid := min(2*day+n.chosenLife(), maxValidity)
 	token, err := n.Admin.CreateToken(ctx, client.CreateTokenRequest{Unit: m.Number, TTLSeconds: int64(valid / time.Second)})
 	plan := node.JoinPlan{Expires: token.ExpiresAt, Token: token.Secret, AfterOrder: m.Number == n.Old.Number}
 	for _, other := range n.members {

@@ -225,6 +225,10 @@ func updateAddresses(ctx context.Context, i *command.Invocation) error {
 	if err := d.save(); err != nil {
 		return err
 	}
+	i.Infof("Check that these are all your nodes:")
+	for _, m := range d.Nodes {
+		i.Infof("    %d  %s", m.Number, m.apiAddress())
+	}
 	return i.PrintOK(map[string]string{"env": d.file(envFile)},
 		"This workstation has the addresses of "+command.Plural(len(d.Nodes), "node")+". To use them, run:", "    . "+label.ShellQuote(d.file(envFile)))
 }
@@ -240,7 +244,12 @@ func (d *directory) readMembers(ctx context.Context) ([]client.Member, error) {
 		return nil, err
 	}
 	defer admin.Close()
-	switch status, err := admin.Status(ctx); {
+	status, err := admin.Status(ctx)
+	for end := time.Now().Add(answerTimeout); err == nil && status.Cluster.Bootstrapped && (status.Cluster.Leader == 0 || status.Node.Stale) && time.Now().Before(end); {
+		time.Sleep(pollInterval) // an election may be in progress
+		status, err = admin.Status(ctx)
+	}
+	switch {
 	case err != nil:
 		return nil, err
 	case status.Cluster.Leader == 0 || status.Node.Stale:

@@ -3,6 +3,7 @@ package workstation
 import (
 	"fmt"
 	"os"
+	"reflect"
 
 	"tumbler/cryptounit/order"
 )
@@ -16,6 +17,8 @@ type Quorum struct {
 	// NextOrder is the lowest number of an order that is news to the workstation. An older order
 	// could bring a removed crypto unit back. It never comes from a node. 0: not known yet.
 	NextOrder uint64 `json:"next_order,omitempty"`
+	Signed    string `json:"signed,omitempty"` // digest of the last enroll that the workstation has proposed or signed
+	Asked     uint64 `json:"asked,omitempty"`  // the next number that a node showed when the workstation last asked for orders
 }
 
 type quorums struct {
@@ -36,7 +39,7 @@ func (f *Dir) SaveQuorum(cluster Incarnation, q Quorum) error {
 	var all quorums
 	err := f.read(quorumFile, &all)
 	old := all.Clusters[cluster.key()]
-	if err != nil || q.NextOrder < old.NextOrder || q.NextOrder == old.NextOrder && q.AdministratorsOrder == old.AdministratorsOrder && string(q.Administrators) == string(old.Administrators) {
+	if err != nil || q.NextOrder < old.NextOrder || reflect.DeepEqual(q, old) {
 		return err
 	}
 	if all.Clusters == nil {

@@ -94,6 +94,16 @@ func (i Installation) OfOthers() Installation {
 	return i
 }
 
+// Trust returns what a member has reported about itself, if that is like this installation.
+// Otherwise it returns OfOthers: people run the command as root, so no member may choose it.
+func (i Installation) Trust(its Installation) Installation {
+	isUnit := i.Kind == service || i.Kind == userService
+	if its == (Installation{}) || its.Kind != i.Kind || its.User != i.User || isUnit && !strings.HasPrefix(its.Name, "tumbler") {
+		return i.OfOthers()
+	}
+	return its
+}
+
 // StartCommand returns the command that starts the node with this number, on its machine.
 func (i Installation) StartCommand(number uint32) string {
 	name := word(i.Name)

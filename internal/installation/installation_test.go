@@ -37,3 +37,11 @@ func TestOddNamesStayOutOfCommands(t *testing.T) {
 		}
 	}
 }
+
+func TestNoMemberChoosesTheCommand(t *testing.T) {
+	for _, its := range []Installation{{Kind: service, Name: "poweroff.target"}, {Name: "/tmp/own.yaml", User: "root"}} {
+		if got := (Installation{Kind: service, Name: "tumbler"}).Trust(its).StartCommand(2); got != "sudo systemctl start tumbler" {
+			t.Errorf("%+v leads to %q", its, got)
+		}
+	}
+}

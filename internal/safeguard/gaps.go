@@ -24,7 +24,7 @@ func Gaps(v *fsm.View, members []client.Member) (gaps []Gap, err error) {
 	if err != nil || v.Cluster().Practice || v.Cluster().Pattern.IsZero() {
 		return nil, err
 	}
-	if o := v.StandingOrder(); !o.EndedBy.IsZero() && o.Order != setup.StandingOrder {
+	if o := v.StandingOrder(); !o.EndedBy.IsZero() && o.Order != setup.StandingOrder && !IsStandingOrderPaused(v) {
 		// A salvaged store may lack that order.
 		if by, _ := v.Order(o.EndedBy); by.Kind != order.EndStanding.String() {
 			gaps = append(gaps, Gap{StandingOrder,
@@ -39,6 +39,16 @@ func Gaps(v *fsm.View, members []client.Member) (gaps []Gap, err error) {
 			"keep copies of both elsewhere (docs/operate/backup-and-restore.md)", fsm.AcceptGaps{OneDisk: u.Identity}})
 	}
 	return gaps, nil
+}
+
+// IsStandingOrderPaused reports whether the standing order has ended only until a change of nodes
+// is complete.
+func IsStandingOrderPaused(v *fsm.View) bool {
+	s := v.StandingOrder()
+	all, _ := v.Proposals(s.Ended.Time(), false) // the leader ends those that expire, and the status reports the error
+	return s.Paused && slices.ContainsFunc(all, func(p fsm.ProposalState) bool {
+		return p.End == 0 && p.Missing == 0 && p.Content.ContinuesStandingOrder()
+	})
 }
 
 // missingSettings returns one gap for each name.

@@ -114,7 +114,7 @@ func runScripts(t *testing.T, pattern string) {
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"failed": e.failed, "misused": e.misused, "refused": e.refused, "for-each": forEach, "keep": keep, "node": e.node, "interrupt": e.interrupt, "spoil": spoilSignature, "changed": replaceBytes,
-			"kmip": callKMIP,
+			"kmip": callKMIP, "proposed": proposed,
 		},
 	})
 }
@@ -134,6 +134,16 @@ type scriptEnv struct {
 	cluster  *harness.Cluster
 	bin      string              // directory with the program
 	releases map[string][]func() // functions that release the nodes that wait at a failpoint, by its name
+}
+
+// proposed runs a command that must only propose its order, and withdraws the proposal.
+func proposed(ts *testscript.TestScript, _ bool, args []string) {
+	ended, hasFailed := errors.AsType[*exec.ExitError](ts.Exec("tumbler", args...))
+	_, rest, isWaiting := strings.Cut(ts.ReadFile("stdout"), "WAITING FOR SIGNATURES\nProposal ")
+	if !hasFailed || ended.ExitCode() != 3 || !isWaiting {
+		ts.Fatalf("tumbler should wait for signatures, and end with exit code 3")
+	}
+	ts.Check(ts.Exec("tumbler", "tke", "order", "withdraw", strings.Fields(rest)[0]))
 }
 
 // mustFail runs tumbler. It fails the script unless tumbler prints FAILED first, and ends with the

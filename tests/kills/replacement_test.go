@@ -43,6 +43,7 @@ func TestKillsInReplacements(t *testing.T) {
 	c.Sub("LostNode", func(t *testing.T) {
 		c.Kill(2)
 		c.ReplaceNode(2)
+		r.waitReports(t, 2)
 		r.replace(t, 2, 2, ofLeader, ofNewNode)
 	})
 	c.Sub("Withdrawn", r.withdraw)
@@ -53,6 +54,7 @@ func TestKillsInReplacements(t *testing.T) {
 	}
 	c.Sub("RunningRecoveryNode", func(t *testing.T) {
 		before, added := r.retiredKey(t), r.addNode("recovery")
+		r.waitReports(t, 3)
 		r.replace(t, 3, added, ofLeader, ofNewNode)
 		after := r.retiredKey(t)
 		require.Equal(t, before.Pattern, after.Pattern)
@@ -110,6 +112,7 @@ func (r *replacementTest) withdraw(t *testing.T) {
 	r.Kill(2)
 	r.ReplaceNode(2)
 	r.setFailpoint(t, client.StateCommitting, die, 2)
+	r.waitReports(t, 2)
 	p := r.propose(t, 2, 2)
 	r.WaitExit(2)
 	r.Leader()
@@ -121,6 +124,7 @@ func (r *replacementTest) withdraw(t *testing.T) {
 	p = r.waitProposal(t, p.ID, hasEnded)
 	require.Equal(t, client.ProposalWithdrawn, p.State)
 	require.False(t, r.orderContext(t).StandingOrder.InForce)
+	r.waitReports(t, 3)
 	require.False(t, r.Ready(2), "the new node serves although its recovery was cancelled")
 
 	p = r.propose(t, 2, 2)
@@ -205,12 +209,22 @@ func (r *replacementTest) finish(t *testing.T, id string) {
 // checkNodes checks that three nodes are ready and have the same state, and that keys unwrap on
 // each operational one.
 func (r *replacementTest) checkNodes(t *testing.T) {
-	r.WaitReady()
-	r.keys.MustUnwrapAll()
 	admin := r.Admin()
 	r.WaitFor("three nodes with the same state", func() (bool, string) {
+		r.restartKilled(t)
 		report, err := admin.Digest(t.Context())
 		return err == nil && report.Agreed && len(report.Nodes) == 3, fmt.Sprint(report, err)
+	})
+	r.WaitReady()
+	r.keys.MustUnwrapAll()
+}
+
+func (r *replacementTest) waitReports(t *testing.T, want int) {
+	admin := r.Admin(1)
+	r.WaitFor("the reports of the units", func() (bool, string) {
+		all, err := admin.Units(t.Context())
+		up := slices.DeleteFunc(all.Units, func(u client.Unit) bool { return len(u.Report) == 0 })
+		return len(up) >= want, fmt.Sprint(len(up), err)
 	})
 }
 

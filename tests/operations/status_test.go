@@ -131,7 +131,14 @@ func TestStatusOfASickCluster(t *testing.T) {
 		c.Kill(1)
 		start := "tumbler node run --config " + c.Node(1).Path("node.yaml") + "` on "
 		waitForStatus(c, all, degraded, start, "node replace 1")
-		mustFail(t, c, start, "tke", "cryptounit-mk-clrcur", "--units", "1", "--address", c.Node(2).Address())
+		c.WaitFor("the advice to start node 1", func() (bool, string) {
+			out, err := c.Run("tke", "cryptounit-mk-clrcur", "--units", "1", "--address", c.Node(2).Address())
+			if err == nil {
+				t.Fatalf("it should fail:\n%s", out)
+			}
+			return strings.Contains(out, start), out
+		})
+		waitForStatus(c, all, degraded, start)
 		out, _ := runAt(c, all, "cluster", "status", "--output", "json")
 		var status client.Status
 		if err := json.Unmarshal([]byte(out), &status); err != nil || !strings.Contains(out, `"verdict": "degraded"`) {
@@ -182,7 +189,7 @@ func TestStatusOfASickCluster(t *testing.T) {
 		c.StartWithUnitOnly(1)
 		waitForStatus(c, all, unavailable, "node 1 runs without the log") // without a leader, nobody can remove it
 		c.Start(2)
-		waitForStatus(c, all, degraded, "LOG LOST", "cluster leave --number 1", "tke unenroll --units 1")
+		waitForStatus(c, all, degraded, "LOG LOST", "cluster leave --number 1", "node replace 1")
 		c.MustRun("cluster", "leave", "--number", "1", "--yes")
 		c.Kill(1)
 		waitForStatus(c, []uint32{2, 3}, degraded, "its node is not a member", "node replace 1", "tke unenroll --units 1")

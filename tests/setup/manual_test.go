@@ -31,12 +31,14 @@ func TestTheManualWithThreeWorkstations(t *testing.T) {
 
 	// The operational node gets another host, so the addresses of Bob and Carol are old.
 	m.lose("node-2")
+	m.until("alice", "tumbler tke order list", "No proposal is open") // there is a leader again
 	m.follow("operate/nodes.md", "Add or replace a node", "replace node-3", "replace node-2 --with node-4", "node-3$", "node-4$", "node-3.", "node-2.")
 	m.endTask("replacing an operational node", 2)
 	m.at("bob", "tumbler setup workstation; grep ADDRESS tumbler-cluster/env", m.host(1)+","+m.host(4)+","+m.host(3))
 
 	// Carol has not seen the first replacement, and Bob does not see this one.
 	m.lose("node-3")
+	m.until("alice", "tumbler tke order list", "No proposal is open")
 	m.follow("operate/nodes.md", "Add or replace a node", "bob$", "carol$")
 	m.endTask("replacing a recovery node", 2)
 	if now := m.schedule(); now != schedule {
@@ -62,7 +64,8 @@ func TestTheManualWithThreeWorkstations(t *testing.T) {
 	}
 	m.follow("operate/backup-and-restore.md", "Restore with `tumbler setup`", "bob$", "dora$",
 		"new-2 --recovery new-3", "--recovery new-3 --recovery new-2", "--operational 2", "--recovery 2")
-	m.at("dora", "tumbler tke order submit restore.order.signed; tumbler tke retired-key list", " 2, 3 ")
+	m.at("dora", "tumbler tke order submit restore.order.signed")
+	m.until("dora", "tumbler tke retired-key list", `\s2,\s+3\s`)
 	m.checkSignatures("a restore", 2, "restore.order", "restore.order.signed")
 	m.follow("operate/standing-orders.md", "Standing orders", "bob$", "carol$")
 	m.endTask("a standing order of the new cluster", 2)

@@ -59,7 +59,7 @@ func TestLifeOfACluster(t *testing.T) {
 		})
 	}
 	waitForStatus("grep 'on one disk of node 3'")
-	waitForStatus("grep -c audit-sink:local | grep -x 2") // in the node's report, and in the state
+	waitForStatus("grep -c audit-sink:local | grep -x 2")                     // in the node's report, and in the state
 	s.run("for n in 1 2 3 4; do tumbler tke auto-mk-rotate --keynum 1; done") // afterwards the log is so long that a new node needs a snapshot
 
 	caKey, apiKey := strings.Split(s.read("tumbler-cluster/ca.key"), "\n")[1], strings.TrimSpace(s.read("tumbler-cluster/manager.key"))

@@ -24,6 +24,9 @@ func Print(ctx context.Context, admin *client.Client, w io.Writer, oldNumber uin
 		return
 	}
 	Write(w, slices.DeleteFunc(Of(status), func(s client.Setting) bool {
+		if s.Name == safeguard.Backups && slices.Equal(s.Values, []string{"every=24h0m0s", "keep=7", "new_keys_within=10s"}) {
+			return true // `tumbler setup` writes these, and the status names a node without a schedule
+		}
 		if oldNumber == 0 {
 			return slices.ContainsFunc(status.Members, func(m client.Member) bool { return m.Number == s.Node })
 		}

@@ -2,10 +2,11 @@
 //
 // A [Ceremony] is one run of such a command. Open connects it to the cluster, which proposes the
 // content of the next order. Draft makes the order and checks the crypto units that it names
-// against those that this workstation knows (fingerprints.go, learn.go). SignAndSubmit has administrators
-// sign it, here or on other workstations (sign.go, propose.go). Follow shows what the cluster then does
-// (follow.go), and the functions in outcome.go check that it was done. units.go reads what crypto
-// units sign about themselves, and active_order.go the order that is in progress.
+// against those that this workstation knows (fingerprints.go, learn.go). SignAndSubmit has
+// administrators sign it, here or on other workstations (sign.go, propose.go). Follow shows what
+// the cluster then does (follow.go), and the functions in outcome.go check that it was done.
+// units.go reads what crypto units sign about themselves, and active_order.go the order that is in
+// progress.
 package ceremony
 
 import (

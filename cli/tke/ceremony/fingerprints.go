@@ -214,7 +214,7 @@ func compareFingerprints(path string, units map[uint32]order.Identity) error {
 			return fmt.Errorf("%s does not have crypto unit %d: ask its operator for the fingerprint, and add it", path, n)
 		case want != units[n]:
 			return fmt.Errorf("crypto unit %d has fingerprint %v, and %s has %v: nothing was changed. Ask the operator of the crypto unit for its fingerprint. "+
-				"If the file is wrong, correct it, and run the command again. Otherwise somebody may have replaced the crypto unit", n, units[n], path, want)
+				"If yours is wrong, correct it, and run the command again. Otherwise somebody may have replaced the crypto unit", n, units[n], path, want)
 		}
 	}
 	return nil

@@ -90,6 +90,10 @@ func (c *Ceremony) WarnAboutKeysIn(ctx context.Context, removed []uint32) {
 		command.PrintLine(w, "Crypto unit %s had a copy too, but does not respond or was zeroized.",
 			command.JoinNumbers(slices.Compact(silent)))
 	}
+	if len(units) > 0 && !slices.ContainsFunc(units, func(u Unit) bool { return isRemoved(u.Number) && u.Err == nil }) {
+		command.PrintLine(w, "Keep the backups and the sealing key of the old node.")
+		return
+	}
 	command.PrintWrapped(w, "", "To keep a key while a crypto unit that has it still runs, first add another "+
 		"recovery unit (`tumbler tke enroll`, `tumbler tke auto-recover`), or save a backup with "+
 		"`--unit` and keep that node's sealing key.")

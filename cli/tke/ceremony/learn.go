@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"tumbler/cli/command"
+	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
 	"tumbler/internal/proposal"
@@ -32,16 +33,16 @@ func (k knowledge) after(cluster workstation.Incarnation, orders [][]byte) knowl
 		}
 		o, err := signed.Verify(list)
 		if err == nil && o.Instance == cluster.Instance && o.Incarnation == cluster.Number && o.Number >= k.NextOrder && o.Number > k.AdministratorsOrder {
-			k.apply(o)
+			k.apply(o, signed.Digest().String() == k.Signed)
 		}
 	}
 	return k
 }
 
-func (k *knowledge) apply(o *order.Order) {
+func (k *knowledge) apply(o *order.Order, isOwn bool) {
 	isKnown := func(u order.UnitRef) bool { return k.units[u.Number] == u.Identity }
-	// Without NextOrder, only the removal of a known unit proves that an order is news.
-	isNews := k.NextOrder > 0 || o.Kind == order.Unenroll && slices.ContainsFunc(o.Subject.Units, isKnown)
+	// Without NextOrder, an order is news only if it was signed here last, or removes a known unit.
+	isNews := isOwn || k.NextOrder > 0 || o.Kind == order.Unenroll && slices.ContainsFunc(o.Subject.Units, isKnown)
 	if o.Kind == order.ChangeAdministrators {
 		k.Administrators, k.AdministratorsOrder, k.learned = o.Subject.Administrators, o.Number, append(k.learned, o)
 	} else if o.Kind != order.Enroll && o.Kind != order.Unenroll {
@@ -50,7 +51,8 @@ func (k *knowledge) apply(o *order.Order) {
 	if !isNews {
 		return
 	}
-	// The signers have compared the fingerprints of the units that they enroll, but perhaps no others.
+	// The signers have compared the fingerprints of the units that they enroll, but perhaps no
+	// others.
 	left := Identities(proposal.UnitsAfter(o))
 	maps.DeleteFunc(k.units, func(n uint32, identity order.Identity) bool { return left[n] != identity })
 	if k.NextOrder = o.Number + 1; o.Kind == order.Enroll {
@@ -83,13 +85,14 @@ func (c *Ceremony) learn(ctx context.Context) error {
 	}
 	hasList := func(k knowledge) bool { return bytes.Equal(k.Administrators, c.Cluster.Administrators) }
 	now := k
-	if shown, _ := InstanceUnits(c.Cluster); !hasList(k) || !maps.Equal(k.units, Identities(shown)) {
+	if shown, _ := InstanceUnits(c.Cluster); k.Asked != c.Cluster.NextNumber || !hasList(k) || !maps.Equal(k.units, Identities(shown)) {
 		changes, err := c.Admin.SignedChanges(ctx)
 		if err != nil {
 			return err
 		}
 		if now = k.after(cluster, changes.Orders); isFirst && !hasList(now) {
-			// Reports can be old, so they replace a stored list only if a restore may have changed it.
+			// Reports can be old, so they replace a stored list only if a restore may have changed
+			// it.
 			if len(k.Administrators) > 0 && cluster.Number == 1 || !c.isReportedByMost(ctx, k.units) {
 				return nil
 			}
@@ -97,6 +100,7 @@ func (c *Ceremony) learn(ctx context.Context) error {
 			now = k.after(cluster, changes.Orders)
 		}
 	}
+	now.Asked = c.Cluster.NextNumber
 	return c.saveLearned(cluster, now, k.units)
 }
 
@@ -111,6 +115,16 @@ func (c *Ceremony) learnFrom(orders ...[]byte) error {
 		return err
 	}
 	return c.saveLearned(IncarnationOf(c.Cluster), k.after(IncarnationOf(c.Cluster), orders), k.units)
+}
+
+// noteEnroll remembers the order of a request that adds crypto units.
+func (c *Ceremony) noteEnroll(r *signrequest.SigningRequest) {
+	for _, step := range r.Steps() {
+		if q, err := c.Dir.Quorum(r.Incarnation()); err == nil && step.Kind == order.Enroll {
+			q.Signed = step.Signed.Digest().String()
+			_ = c.Dir.SaveQuorum(r.Incarnation(), q) // then the next command asks for the fingerprints again
+		}
+	}
 }
 
 // storedAdministrators returns the list (DER) with which this workstation checks receipts, or nil.
@@ -144,7 +158,9 @@ func (c *Ceremony) saveLearned(cluster workstation.Incarnation, k knowledge, bef
 		}
 	}
 	if c.trusted = k.Administrators; maps.Equal(before, k.units) {
-		_ = c.Dir.SaveQuorum(cluster, k.Quorum) // the directory may be read-only, and the next command tries again
+		if err := c.Dir.SaveQuorum(cluster, k.Quorum); len(k.learned) > 0 { // otherwise the directory may be read-only
+			return err
+		}
 		return nil
 	}
 	for _, n := range slices.Sorted(maps.Keys(k.units)) {

@@ -299,6 +299,9 @@ func (c *Ceremony) PrintZeroized(done []ZeroizedUnit) error {
 		}
 		if len(enrolled) > 0 {
 			command.PrintLine(w, "Next: `tumbler tke unenroll --units %s` removes the previous crypto unit from the instance.", strings.Join(enrolled, ","))
+			if s := c.Cluster.StandingOrder; s != nil && s.InForce && c.Cluster.TakesProposals {
+				command.PrintLine(w, "To keep the standing order, run `tumbler node remove %s` or `tumbler node replace %[1]s` instead.", enrolled[0])
+			}
 		}
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -89,6 +90,7 @@ func (c *Ceremony) Propose(ctx context.Context, r *signrequest.SigningRequest) (
 	if err != nil {
 		return client.Proposal{}, err
 	}
+	c.noteEnroll(r)
 	c.Submitted, c.proposed = true, messages
 	p, err := c.Admin.Propose(ctx, messages)
 	p.ID, p.Summary, p.Messages = proposal.Short(content.ID()), content.Summary(), nil // people pass the ID on, so no node may choose it
@@ -166,6 +168,13 @@ func (c *Ceremony) FinishProposal(ctx context.Context, p client.Proposal) (err e
 		if p, err = c.FollowProposal(ctx, p); err != nil {
 			return err
 		}
+		_ = poll(ctx, lateUnitTimeout, func() (string, error) { // so that the status shows the result. It says why if a node stays behind
+			status, err := c.Admin.Status(ctx)
+			if slices.ContainsFunc(status.Members, func(m client.Member) bool { return !m.Ready && slices.Contains(p.Adds, m.Number) }) {
+				return "a new node is not ready", nil
+			}
+			return "", err
+		})
 	}
 	return c.PrintResult(p, func(w io.Writer) {
 		command.PrintLine(w, "OK\nProposal %s (%s) %s.", p.ID, p.Summary, p.Progress)

@@ -85,6 +85,9 @@ func (c *Ceremony) RememberSetup(r *signrequest.SigningRequest) error {
 	if err != nil || len(known.Administrators) > 0 { // no file may replace those of a running cluster
 		return err
 	}
+	if stored := c.storedAdministrators(r.Incarnation()); stored != nil && string(stored) != string(r.Imprints[0].Administrators) && (known.NextOrder == 0 || r.Order.Incarnation != 1) {
+		return fmt.Errorf("this workstation knows other administrators of the instance: only if their set-up was given up, delete %s", c.Dir.AdministratorsFile(r.Instance))
+	}
 	known.NextOrder = max(known.NextOrder, r.Order.Number)
 	return errors.Join(c.Dir.SaveAdministrators(r.Instance, r.Administrators), c.Dir.SaveQuorum(r.Incarnation(), known))
 }

@@ -190,8 +190,8 @@ func (c *Ceremony) ApproveStep(ctx context.Context, step order.Step, pattern mas
 	return err == nil, err
 }
 
-// SignOrPass is SignOrWrite, but proposes the request in the cluster if the keys of this workstation
-// are no quorum. Then it also returns true.
+// SignOrPass is SignOrWrite, but proposes the request in the cluster if the keys of this
+// workstation are no quorum. Then it also returns true.
 func (c *Ceremony) SignOrPass(ctx context.Context, r *signrequest.SigningRequest) (isElsewhere bool, err error) {
 	if isElsewhere, err = c.SignOrWrite(r); c.LacksQuorum(err) {
 		return true, c.signAndPropose(ctx, r)
@@ -236,10 +236,11 @@ func (c *Ceremony) WriteOrder(o order.Order, list *order.Administrators) (err er
 // endOfOrderFile returns until when a proposal or the file of --order can be submitted.
 func (c *Ceremony) endOfOrderFile() (time.Time, error) {
 	flag := flagOrderLife
+	life, err := c.Duration(flagOrderLife, fileOrderLifetime)
 	if c.Has(flagProposalLife) {
 		flag = flagProposalLife
+		life, err = c.Duration(flagProposalLife, fileOrderLifetime)
 	}
-	life, err := c.Duration(flag, fileOrderLifetime)
 	if err != nil {
 		return time.Time{}, err
 	}

@@ -9,6 +9,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -70,6 +71,11 @@ func sign(ctx context.Context, c *ceremony.Ceremony) error {
 	r, err := signrequest.Read(path)
 	if err != nil {
 		return err
+	}
+	if known, _ := c.Dir.CheckIdentities(r.Incarnation(), r.NamedUnits()); len(known) < len(r.NamedUnits()) && c.Streams.Env(command.EnvAddress) != "" {
+		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
+		_ = c.Open(limited) // a quorum may have changed the crypto units. Without a network, the user compares them
+		cancel()
 	}
 	practice, err := showAndSign(c, r, path, func() {})
 	if err != nil {

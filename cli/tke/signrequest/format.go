@@ -170,7 +170,7 @@ func ShowRetired(w io.Writer, o *order.Order) {
 func (r *SigningRequest) showRemovedKeys(w io.Writer) {
 	if r.removesKeys() {
 		command.PrintWrapped(w, "", "This can remove the last copy of a master key that older backups need. "+
-			"A command that reaches the cluster names those backups.")
+			"Only the cluster can name those backups.")
 	}
 }
 
@@ -178,7 +178,7 @@ func (r *SigningRequest) removesKeys() bool {
 	if r.Order == nil {
 		return len(r.Approvals) > 0 && r.Step() == order.StepZeroize
 	}
-	return removesKeys(r.Order) || slices.ContainsFunc(r.Later, func(s Step) bool { return removesKeys(s.Order) && s.Since.IsZero() })
+	return removesKeys(r.Order) || slices.ContainsFunc(r.Later, func(s Step) bool { return removesKeys(s.Order) })
 }
 
 // ShowSideEffects prints what follows from a request, whatever a node says.
