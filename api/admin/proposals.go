@@ -126,10 +126,10 @@ func (s *Server) addProposals(out *client.Status, v *fsm.View) {
 }
 
 // replacementWarning returns "" unless an open proposal replaces the node with this number.
-func (s *Server) replacementWarning(v *fsm.View, number uint32) string {
+func (s *Server) replacementWarning(v *fsm.View, number uint32, members []client.Member) string {
 	all, _ := s.listProposals(v, false) // addProposals reports the error
 	for _, p := range all {
-		if slices.Contains(p.Adds, number) {
+		if slices.Contains(p.Adds, number) && slices.ContainsFunc(members, isLeader) { // without a leader the old log may be needed
 			return fmt.Sprintf("node %d is being replaced: proposal %s %s (`tumbler tke order sign %[2]s`)", number, p.ID, p.Progress)
 		}
 	}

@@ -42,7 +42,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 			out.Cluster.Leader = m.Number
 		}
 		if m.LostLog {
-			out.Warnings = append(out.Warnings, cmp.Or(s.replacementWarning(v, m.Number), lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader), isOpen)))
+			out.Warnings = append(out.Warnings, cmp.Or(s.replacementWarning(v, m.Number, out.Members), lostLogWarning(m.Number, slices.ContainsFunc(out.Members, isLeader), isOpen)))
 		}
 	}
 	if elsewhere := s.backend.Cluster.MembersInOtherCluster(); len(elsewhere) > 0 {

@@ -97,6 +97,9 @@ func (i Installation) OfOthers() Installation {
 // Trust returns what a member has reported about itself, if that is like this installation.
 // Otherwise it returns OfOthers: people run the command as root, so no member may choose it.
 func (i Installation) Trust(its Installation) Installation {
+	if its.IsContainer() { // these commands are harmless whatever the name is
+		return its
+	}
 	isUnit := i.Kind == service || i.Kind == userService
 	if its == (Installation{}) || its.Kind != i.Kind || its.User != i.User || isUnit && !strings.HasPrefix(its.Name, "tumbler") {
 		return i.OfOthers()

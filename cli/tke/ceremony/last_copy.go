@@ -91,7 +91,8 @@ func (c *Ceremony) WarnAboutKeysIn(ctx context.Context, removed []uint32) {
 			command.JoinNumbers(slices.Compact(silent)))
 	}
 	if len(units) > 0 && !slices.ContainsFunc(units, func(u Unit) bool { return isRemoved(u.Number) && u.Err == nil }) {
-		command.PrintLine(w, "Keep the backups and the sealing key of the old node.")
+		command.PrintWrapped(w, "", "If the old node can still run, start it first. Otherwise keep its sealing key, "+
+			"and its unit/, its scheduled backups, or a backup that was saved with `--unit`.")
 		return
 	}
 	command.PrintWrapped(w, "", "To keep a key while a crypto unit that has it still runs, first add another "+

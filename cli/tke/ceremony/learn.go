@@ -53,10 +53,14 @@ func (k *knowledge) apply(o *order.Order, isOwn bool) {
 	}
 	// The signers have compared the fingerprints of the units that they enroll, but perhaps no
 	// others.
+	// If one has the number of another known unit, the user decides: that unit may be the newer
+	// one.
+	added := Identities(o.Subject.Units)
+	maps.DeleteFunc(added, func(n uint32, _ order.Identity) bool { return !k.units[n].IsZero() })
 	left := Identities(proposal.UnitsAfter(o))
 	maps.DeleteFunc(k.units, func(n uint32, identity order.Identity) bool { return left[n] != identity })
 	if k.NextOrder = o.Number + 1; o.Kind == order.Enroll {
-		maps.Copy(k.units, Identities(o.Subject.Units))
+		maps.Copy(k.units, added)
 	}
 }
 

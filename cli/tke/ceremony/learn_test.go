@@ -34,7 +34,7 @@ func TestAWorkstationLearnsOnlyWhatAQuorumHasSignedSince(t *testing.T) {
 	}{
 		"a replacement":            {5, [][]byte{removal, enroll}, fresh},
 		"at the first contact":     {0, [][]byte{removal, enroll}, fresh},
-		"by new administrators":    {5, [][]byte{change, sign(others, 2, 1, 6, order.Enroll, fresh)}, fresh},
+		"by new administrators":    {5, [][]byte{change, sign(others, 2, 1, 6, order.Unenroll, old), sign(others, 2, 1, 7, order.Enroll, fresh)}, fresh},
 		"by former administrators": {5, [][]byte{change, enroll}, old},
 		"by strangers":             {5, [][]byte{sign(others, 2, 1, 6, order.Enroll, fresh)}, old},
 		"without a quorum":         {5, [][]byte{sign(ours, 1, 1, 6, order.Enroll, fresh)}, old},
@@ -50,5 +50,8 @@ func TestAWorkstationLearnsOnlyWhatAQuorumHasSignedSince(t *testing.T) {
 	k := knowledge{Quorum: workstation.Quorum{Administrators: cryptounittest.Encode(ours), NextOrder: 1}, units: Identities([]order.UnitRef{old})}
 	if got := k.after(workstation.Incarnation{Instance: order.ID{1}, Number: 1}, [][]byte{removal}).units; len(got) > 0 {
 		t.Errorf("a removal has taught the workstation a unit whose fingerprint nobody has compared: %v", got)
+	}
+	if got := k.after(workstation.Incarnation{Instance: order.ID{1}, Number: 1}, [][]byte{enroll}).units; len(got) > 0 {
+		t.Errorf("a unit has taken the place of one that no order has removed: %v", got)
 	}
 }

@@ -23,10 +23,10 @@ func (c *Ceremony) WriteSetup(ctx context.Context, o order.Order, list *order.Ad
 	if _, err := c.readUnitsToImprint(ctx, r); err != nil {
 		return err
 	}
-	if err := c.writeRequest(r); err != nil {
+	if err := c.RememberSetup(r); err != nil {
 		return err
 	}
-	return c.RememberSetup(r)
+	return c.writeRequest(r)
 }
 
 // readUnitsToImprint reads the crypto units of a set-up, and checks that all can take it.
@@ -85,7 +85,7 @@ func (c *Ceremony) RememberSetup(r *signrequest.SigningRequest) error {
 	if err != nil || len(known.Administrators) > 0 { // no file may replace those of a running cluster
 		return err
 	}
-	if stored := c.storedAdministrators(r.Incarnation()); stored != nil && string(stored) != string(r.Imprints[0].Administrators) && (known.NextOrder == 0 || r.Order.Incarnation != 1) {
+	if stored := c.storedAdministrators(r.Incarnation()); stored != nil && string(stored) != string(r.Imprints[0].Administrators) {
 		return fmt.Errorf("this workstation knows other administrators of the instance: only if their set-up was given up, delete %s", c.Dir.AdministratorsFile(r.Instance))
 	}
 	known.NextOrder = max(known.NextOrder, r.Order.Number)
