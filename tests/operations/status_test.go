@@ -138,7 +138,7 @@ func TestStatusOfASickCluster(t *testing.T) {
 			}
 			return strings.Contains(out, start), out
 		})
-		waitForStatus(c, all, degraded, start)
+		waitForStatus(c, all, degraded, start, "node replace 1")
 		out, _ := runAt(c, all, "cluster", "status", "--output", "json")
 		var status client.Status
 		if err := json.Unmarshal([]byte(out), &status); err != nil || !strings.Contains(out, `"verdict": "degraded"`) {
