@@ -189,7 +189,7 @@ func TestStatusOfASickCluster(t *testing.T) {
 		c.StartWithUnitOnly(1)
 		waitForStatus(c, all, unavailable, "node 1 runs without the log") // without a leader, nobody can remove it
 		c.Start(2)
-		waitForStatus(c, all, degraded, "LOG LOST", "cluster leave --number 1", "node replace 1")
+		waitForStatus(c, all, degraded, "LOG LOST", "node replace 1", "cluster leave --number 1")
 		c.MustRun("cluster", "leave", "--number", "1", "--yes")
 		c.Kill(1)
 		waitForStatus(c, []uint32{2, 3}, degraded, "its node is not a member", "node replace 1", "tke unenroll --units 1")
