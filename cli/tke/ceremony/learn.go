@@ -51,10 +51,8 @@ func (k *knowledge) apply(o *order.Order, isOwn bool) {
 	if !isNews {
 		return
 	}
-	// The signers have compared the fingerprints of the units that they enroll, but perhaps no
-	// others.
-	// If one has the number of another known unit, the user decides: that unit may be the newer
-	// one.
+	// Only enrolled units are added, since the signers have compared only their fingerprints. If a
+	// known unit has the same number, the workstation forgets that unit, and later asks the user.
 	added := Identities(o.Subject.Units)
 	maps.DeleteFunc(added, func(n uint32, _ order.Identity) bool { return !k.units[n].IsZero() })
 	left := Identities(proposal.UnitsAfter(o))
