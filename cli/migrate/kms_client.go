@@ -40,13 +40,17 @@ func instanceFlag() urfave.Flag {
 
 // oldServiceFlags returns a command's own flags, and those that newOldService reads.
 func oldServiceFlags(own ...urfave.Flag) []urfave.Flag {
-	return slices.Concat([]urfave.Flag{
+	return slices.Concat(oldAccountFlags(), own, command.KMSFlags())
+}
+
+func oldAccountFlags() []urfave.Flag {
+	return []urfave.Flag{
 		command.StringFlag("from", "`URL` of the old service [$"+envFromAddress+"]"),
 		instanceFlag(),
 		command.StringFlag("from-token-endpoint", "`URL` that gives tokens for it, if that is another host [$"+envFromTokens+"]"),
 		command.StringFlag("from-ca", "`FILE` with its CA, unless that is a public one [$"+envFromCA+"]"),
 		command.StringFlag("from-api-key-file", "`FILE` with its API key, in place of "+envFromAPIKey),
-	}, own, command.KMSFlags())
+	}
 }
 
 // oldService is a client of an instance with /api/v2. It is safe for concurrent use.
@@ -68,8 +72,12 @@ func oldInstance(i *command.Invocation) (string, error) {
 	return service.FormatID(id), nil
 }
 
-func newOldService(i *command.Invocation) (o *oldService, err error) {
-	o = &oldService{settings: client.BridgeSettings{Endpoint: i.String("from", envFromAddress), TokenEndpoint: i.String("from-token-endpoint", envFromTokens)}}
+func newOldService(i *command.Invocation) (*oldService, error) {
+	return newOldServiceAt(i, i.String("from", envFromAddress))
+}
+
+func newOldServiceAt(i *command.Invocation, address string) (o *oldService, err error) {
+	o = &oldService{settings: client.BridgeSettings{Endpoint: address, TokenEndpoint: i.String("from-token-endpoint", envFromTokens)}}
 	s := &o.settings
 	if s.Endpoint == "" {
 		return nil, errors.New("the address of the old service is not given: set " + envFromAddress + ", or give --from URL")

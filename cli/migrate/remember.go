@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"strings"
 	"sync"
@@ -38,16 +39,20 @@ func decodeCiphertext(line []byte) (c listedCiphertext, err error) {
 	return c, err
 }
 
-func readCiphertexts(i *command.Invocation, path string) (all []listedCiphertext, err error) {
-	in := i.Streams.In
-	if path != "-" {
-		file, err := os.Open(path)
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = file.Close() }()
-		in = file
+// openList opens a file, or standard input for -.
+func openList(i *command.Invocation, path string) (io.ReadCloser, error) {
+	if path == "-" {
+		return io.NopCloser(i.Streams.In), nil
 	}
+	return os.Open(path)
+}
+
+func readCiphertexts(i *command.Invocation, path string) (all []listedCiphertext, err error) {
+	in, err := openList(i, path)
+	if err != nil {
+		return nil, err
+	}
+	defer in.Close()
 	isListed := map[string]bool{}
 	err = textfile.EachLine(in, command.InputName(path), func(number int, line []byte) error {
 		c, err := decodeCiphertext(line)

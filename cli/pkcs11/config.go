@@ -5,17 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
-	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/grep11port"
 	"tumbler/cryptounit/order"
 	"tumbler/internal/textfile"
 	moduleclient "tumbler/pkcs11/client"
@@ -40,7 +38,7 @@ func configCommand(s command.Streams) *urfave.Command {
 			command.ListFlag("token", "`LABEL` of a token that the application sees; repeat the flag for more. Default: all that its API key has a role for"),
 			command.StringFlag("api-key-file", "`FILE` in which the module finds the application's API key. Default: "+usualKeyFile+" beside the configuration"),
 			command.StringFlag("so-api-key-file", "`FILE` with an API key that has the role KeystoreOperator, for a program that logs in as the security officer"),
-			command.StringFlag("port", fmt.Sprintf("`PORT` of GREP11 on every node (listen.grep11). Default: the node's API port + %d", client.GREP11PortOffset)),
+			grep11port.Flag(),
 			command.StringFlag("out", "write a new `FILE` (mode 0600) instead of standard output"),
 		),
 		Action: command.Action(s, writeConfig),
@@ -151,25 +149,14 @@ func tokensOf(ctx context.Context, i *command.Invocation, secret string) (labels
 
 // grep11Addresses returns host:port of GREP11 on each node that serves it.
 func grep11Addresses(ctx context.Context, i *command.Invocation) ([]string, error) {
-	port, hasPort, err := i.Uint("port", 1, 65535)
+	if _, err := grep11port.Addresses(i, nil); err != nil { // a wrong flag needs no call
+		return nil, err
+	}
+	nodes, err := operationalNodes(ctx, i)
 	if err != nil {
 		return nil, err
 	}
-	addresses, err := operationalNodes(ctx, i)
-	if err != nil {
-		return nil, err
-	}
-	for n, address := range addresses {
-		host, apiPort, _ := net.SplitHostPort(address)
-		if !hasPort {
-			if port, err = strconv.ParseUint(apiPort, 10, 16); err != nil {
-				return nil, fmt.Errorf("the address %q has no port number: give --port", address)
-			}
-			port += client.GREP11PortOffset
-		}
-		addresses[n] = net.JoinHostPort(host, strconv.FormatUint(port, 10))
-	}
-	return addresses, nil
+	return grep11port.Addresses(i, nodes)
 }
 
 // operationalNodes returns the API addresses of the operational nodes. Without a client certificate

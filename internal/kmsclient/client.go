@@ -119,6 +119,20 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 	}
 }
 
+// Token returns a bearer token for another interface of the service. It gets a new one if it has
+// only the rejected one, which may be "".
+func (c *Client) Token(ctx context.Context, rejected string) (string, error) {
+	bearer, err := c.bearer.Get(ctx, c.signIn)
+	if err == nil && bearer.Value == rejected {
+		c.bearer.Drop(bearer)
+		bearer, err = c.bearer.Get(ctx, c.signIn)
+	}
+	if err != nil {
+		return "", err
+	}
+	return bearer.Value, nil
+}
+
 // signIn returns a new bearer token, and for how long to use it.
 func (c *Client) signIn(ctx context.Context) (string, time.Duration, error) {
 	form := url.Values{"grant_type": {"urn:ibm:params:oauth:grant-type:apikey"}, "apikey": {c.apiKey}}

@@ -33,6 +33,7 @@ type LeftKey struct {
 	Name   string `json:"name"`
 	Reason string `json:"reason"` // Reason.Code, or the code of an error
 	Advice string `json:"advice"`
+	Kind   string `json:"kind,omitempty"`
 }
 
 // Result says what has become of the keys.
@@ -50,6 +51,7 @@ func (r *Result) count(n int) string { return command.Plural(n, cmp.Or(r.Noun, "
 // Job is the change of one key.
 type Job struct {
 	ID, Name string
+	Kind     string // if the jobs have several kinds of things
 	Do       func(context.Context) error
 }
 
@@ -72,10 +74,10 @@ func (r *Result) Run(ctx context.Context, i *command.Invocation, atOnce int, job
 			mu.Lock()
 			defer mu.Unlock()
 			if why, isLeft := errors.AsType[Reason](err); isLeft {
-				r.Left = append(r.Left, LeftKey{job.ID, job.Name, why.Code, why.Advice})
+				r.Left = append(r.Left, LeftKey{job.ID, job.Name, why.Code, why.Advice, job.Kind})
 			} else if isAboutOneKey(err) {
 				r.Failed++
-				r.Left = append(r.Left, LeftKey{job.ID, job.Name, command.DescribeError(err).Code, err.Error()})
+				r.Left = append(r.Left, LeftKey{job.ID, job.Name, command.DescribeError(err).Code, err.Error(), job.Kind})
 			} else if err != nil {
 				return err
 			} else {
@@ -95,7 +97,7 @@ func (r *Result) Run(ctx context.Context, i *command.Invocation, atOnce int, job
 		return fmt.Errorf("stopped after %s of %s: %w", command.FormatCount(done), r.count(len(jobs)), err)
 	}
 	slices.SortFunc(r.Left, func(a, b LeftKey) int {
-		return slices.Compare([]string{a.Name, a.ID}, []string{b.Name, b.ID})
+		return slices.Compare([]string{a.Name, a.ID, a.Kind}, []string{b.Name, b.ID, b.Kind})
 	})
 	return nil
 }
@@ -129,7 +131,7 @@ func (r *Result) Print(i *command.Invocation, value any, lines ...string) error 
 			command.PrintLine(w, "\n%s left (%s):", r.count(len(keys)), code)
 			differ := slices.ContainsFunc(keys, func(k LeftKey) bool { return k.Advice != keys[0].Advice })
 			for _, k := range keys[:min(len(keys), keysPerReason)] {
-				if command.PrintLine(w, "  %s", strings.TrimLeft(k.ID+"  "+k.Name, " ")); differ {
+				if command.PrintLine(w, "  %s", strings.Trim(k.ID+"  "+k.Name+"  "+k.Kind, " ")); differ {
 					command.PrintWrapped(w, "    ", command.Sprintf("%s", k.Advice))
 				}
 			}

@@ -1,0 +1,94 @@
+package keymove
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	ck "tumbler/cryptoki"
+)
+
+// Earlier has the objects of the target that may be the copy of one object. The zero value has
+// none. No journal says what was copied, so a restore of the target needs no special care.
+type Earlier struct {
+	byFingerprint map[string][]Object
+	isComplete    bool      // the target has as many objects with this name as the source
+	conflict      *Obstacle // why the target must not get a further one
+}
+
+// fingerprint tells most objects of a Tumbler apart. A secret key's has three bytes, or none.
+func (o Object) fingerprint() string {
+	switch {
+	case o.is(ck.CKO_SECRET_KEY):
+		return string(o.Attributes[ck.CKA_CHECK_VALUE])
+	case o.is(ck.CKO_CERTIFICATE):
+		return string(o.Attributes[ck.CKA_VALUE])
+	}
+	return string(o.publicHalf().Only(ck.CKA_VALUE).With(o.Attributes.Only(ck.CKA_PUBLIC_KEY_INFO)).Encode())
+}
+
+// has reports whether one of the objects is the same as the probe.
+func (e Earlier) has(ctx context.Context, probe party) (bool, error) {
+	for _, o := range slices.Concat(e.byFingerprint[probe.key.fingerprint()], e.byFingerprint[""]) {
+		if o.Attributes.Class() != probe.key.Attributes.Class() {
+			continue
+		}
+		if !o.is(ck.CKO_SECRET_KEY) {
+			return o.fingerprint() == probe.key.fingerprint(), nil
+		}
+		_, err := prove(ctx, party{probe.Side, o}, probe)
+		if _, differs := errors.AsType[*Obstacle](err); !differs {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}
+
+// A name is what programs find an object by.
+type name struct {
+	class     ck.Class
+	label, id string
+	uses      string // only where the source has several objects with the rest
+}
+
+func (o Object) name() name {
+	return name{class: o.Attributes.Class(), label: string(o.Attributes[ck.CKA_LABEL]), id: string(o.Attributes[ck.CKA_ID])}
+}
+
+// Match returns an Earlier for each object of a source token. A program that searches by label or
+// id must not find another key than at the source, so objects of the target can be in the way.
+func Match(source, target []Object) []Earlier {
+	namesakes := map[name]int{}
+	for _, o := range source {
+		namesakes[o.name()]++
+	}
+	fullName := func(o Object) name {
+		n := o.name()
+		if namesakes[n] > 1 {
+			n.uses = string(o.copyTemplate().Only(ck.Uses...).Encode())
+		}
+		return n
+	}
+	copies, count, strangers := map[name]map[string][]Object{}, map[name]int{}, map[name]bool{}
+	for _, o := range target {
+		n := fullName(o)
+		if copies[n] == nil {
+			copies[n] = map[string][]Object{}
+		}
+		copies[n][o.fingerprint()] = append(copies[n][o.fingerprint()], o)
+		if count[o.name()]++; namesakes[o.name()] == 0 {
+			strangers[name{class: n.class, label: n.label}], strangers[name{class: n.class, id: n.id}] = n.label != "", n.id != ""
+		}
+	}
+	all := make([]Earlier, len(source))
+	for at, o := range source {
+		n := o.name()
+		all[at] = Earlier{byFingerprint: copies[fullName(o)], isComplete: count[n] >= namesakes[n]}
+		if all[at].isComplete && n.label+n.id != "" || strangers[name{class: n.class, label: n.label}] || strangers[name{class: n.class, id: n.id}] {
+			all[at].conflict = errNameTaken
+		}
+	}
+	return all
+}
+
+var errNameTaken = obstacle("different", "Another object of this class has the label or the id here. Rename that one, or move into an empty token.")
