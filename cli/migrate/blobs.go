@@ -41,7 +41,7 @@ func blobsCommand(s command.Streams) *urfave.Command {
 			"blob is a key of version 1 in base64, and key_blob a KeyBlob message of version 2:\n" +
 			`   {"name": "orders", "blob": "AAAAAAAA…", "type": "aes"}` + "\n" + `   {"name": "signer", "key_blob": "ChBk3f0a…"}` + "\n\n" +
 			"Example:\n   tumbler migrate grep11 --from-grep11 ep11.example.com:443 --out new.jsonl old.jsonl",
-		Flags: objectFlags(append(append(oldAccountFlags(), sourceServiceFlags()...),
+		Flags: objectFlags(append(append(fromFlags(), sourceServiceFlags()...),
 			command.StringFlag("out", "`FILE` for the new blobs, in the same form"),
 		)...),
 		Action: command.Action(s, migrateBlobs),

@@ -104,5 +104,7 @@ func switchBridgeOff(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintChange(done, "The bridge is off, and its API key is deleted. What it has remembered still opens.", "No bridge to instance "+instance+" is on")
+	err = i.PrintChange(done, "The bridge is off, and its API key is deleted. What it has remembered still opens.", "No bridge to instance "+instance+" is on")
+	i.Infof("Disable no key in the old service while a cloud service uses it: its data would go offline.\n`tumbler migrate status` names the keys that have registrations there.")
+	return err
 }

@@ -8,6 +8,7 @@ const (
 	movesByBridge fate = "moves-through-bridge"
 	mustReplace   fate = "must-be-replaced"
 	usedByCloud   fate = "used-by-cloud-service"
+	staysBehind   fate = "stays-behind" // in its present state, which its owner may change
 )
 
 // An asset is a key, a certificate, a keystore or anything else that the old service holds.

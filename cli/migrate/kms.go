@@ -32,6 +32,7 @@ type kmsResult struct {
 	PoliciesLeft map[string]string `json:"policies_left"`
 	BridgeIsOn   bool              `json:"bridge_is_on"`
 	BridgeIsNew  bool              `json:"bridge_is_new"` // this run has switched it on
+	cloudUse
 }
 
 // deletedKey is a key that is deleted in the old service, and so is not copied.
@@ -55,7 +56,7 @@ type kmsMove struct {
 }
 
 func migrateKMS(ctx context.Context, i *command.Invocation) (err error) {
-	m := &kmsMove{noKeyRing: map[string]error{}}
+	m := &kmsMove{}
 	if m.from, err = newOldService(i); err != nil {
 		return err
 	}
@@ -97,9 +98,9 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 	if err != nil {
 		return nil, err
 	}
-	m.policies, err = get[client.InstancePolicy](ctx, m.from, "reading the policies of the instance", "/instance/policies")
+	m.policies, err = m.from.instancePolicies(ctx)
 	if err != nil && !isUnknownCall(err) && !(i.Has("only") && isAboutTheCall(kmsclient.RefusalIn(err))) {
-		return nil, fmt.Errorf("%w. An API key that is no Manager of the whole instance may not see all keys", err)
+		return nil, err
 	}
 	status, err := wholeStatus(ctx, m.to)
 	if err != nil {
@@ -109,6 +110,7 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 	if keys, err = selected(keys, i.CommaSeparated("only", "")); err != nil {
 		return nil, err
 	}
+	m.result.cloudUse = m.from.cloudUse(ctx, keys, !i.Has("only"))
 	keys = slices.DeleteFunc(keys, func(k oldKey) bool {
 		if k.State == client.KeyDestroyed {
 			m.result.Deleted = append(m.result.Deleted, deletedKey{k.ID, k.Name, copied[k.ID].State != client.KeyDestroyed && copied[k.ID].ID != ""})
@@ -173,12 +175,9 @@ func (m *kmsMove) copyKeyRings(ctx context.Context, keys []oldKey, alsoEmpty boo
 		}
 		delete(missing, ring.ID)
 	}
+	m.noKeyRing = refusedKeyRings(missing, len(ours)-1) // ours has the default one too
 	for _, ring := range slices.Sorted(maps.Keys(missing)) {
-		err := service.CheckKeyRingName(ring)
-		if len(ours)+len(m.result.KeyRings) > service.MaxKeyRings { // ours has the default one too
-			err = fmt.Errorf("an instance can have %d key rings", service.MaxKeyRings)
-		}
-		if m.noKeyRing[ring] = err; err != nil {
+		if m.noKeyRing[ring] != nil {
 			continue
 		}
 		if !m.result.DryRun {
@@ -192,6 +191,28 @@ func (m *kmsMove) copyKeyRings(ctx context.Context, keys []oldKey, alsoEmpty boo
 	return nil
 }
 
+// refusedKeyRings says which of the new key rings an instance cannot take, and why. The instance
+// has count key rings besides the default one.
+func refusedKeyRings(rings map[string]bool, count int) map[string]error {
+	refused := map[string]error{}
+	for _, ring := range slices.Sorted(maps.Keys(rings)) {
+		err := service.CheckKeyRingName(ring)
+		if count >= service.MaxKeyRings {
+			err = fmt.Errorf("an instance can have %d key rings", service.MaxKeyRings)
+		}
+		if err != nil {
+			refused[ring] = bulk.Reason{Code: "key-ring", Advice: "The key ring cannot be made here: " + err.Error() + ". Move its keys to another one there."}
+		} else {
+			count++
+		}
+	}
+	return refused
+}
+
+func namesAddresses(p client.InstancePolicy) bool {
+	return p.Type == client.PolicyAllowedIP || p.Type == client.PolicyAllowedNetwork
+}
+
 // copyPolicies sets the policies of the old instance that are on there, and were never set here.
 func (m *kmsMove) copyPolicies(ctx context.Context, own []client.InstancePolicy) error {
 	for _, p := range m.policies {
@@ -199,7 +220,7 @@ func (m *kmsMove) copyPolicies(ctx context.Context, own []client.InstancePolicy)
 		switch {
 		case !p.Data.Enabled, slices.ContainsFunc(own, func(o client.InstancePolicy) bool { return o.Type == p.Type }):
 			continue
-		case p.Type == client.PolicyAllowedIP, p.Type == client.PolicyAllowedNetwork:
+		case namesAddresses(p):
 			why = "programs reach this cluster from other addresses. Set it with `tumbler kms instance-policy set`"
 		case p.Type == client.PolicyAccess && len(m.result.Left) > 0:
 			why = "it could forbid the keys that are left. A run that leaves no key copies it"
@@ -269,6 +290,10 @@ func (r *kmsResult) print(i *command.Invocation) error {
 	add(r.BridgeIsOn && !r.DryRun, "`tumbler migrate status` says which calls still need the old service.")
 	add(!r.BridgeIsOn && slices.ContainsFunc(r.Keys, func(k copiedKey) bool { return k.Kind == "root" }),
 		"The bridge is off, so only remembered ciphertexts open. `tumbler migrate bridge on` switches it on.")
+	for _, warning := range r.warnings() {
+		add(true, "WARNING: %s", warning)
+	}
+	add(len(r.RegisteredKeys) > 0, "%s", moveResourcesFirst)
 	return r.Print(i, r, lines...)
 }
 

@@ -29,7 +29,8 @@ const (
 	envFromCA       = "TUMBLER_FROM_CA"
 	envFromAPIKey   = "TUMBLER_FROM_API_KEY"
 
-	maxStepsBack = 100 // in one list
+	maxStepsBack = 100       // in one list
+	maxItems     = 1_000_000 // in one list
 	maxListings  = 5
 	itemsInPage  = 200 // the default of the published service
 )
@@ -38,12 +39,13 @@ func instanceFlag() urfave.Flag {
 	return command.StringFlag("from-instance", "`UUID` of the old service's instance [$"+envFromInstance+"]")
 }
 
-// oldServiceFlags returns a command's own flags, and those that newOldService reads.
+// oldServiceFlags returns a command's own flags, and those for both sides.
 func oldServiceFlags(own ...urfave.Flag) []urfave.Flag {
-	return slices.Concat(oldAccountFlags(), own, command.KMSFlags())
+	return slices.Concat(fromFlags(), own, command.KMSFlags())
 }
 
-func oldAccountFlags() []urfave.Flag {
+// fromFlags returns the flags that newOldService reads.
+func fromFlags() []urfave.Flag {
 	return []urfave.Flag{
 		command.StringFlag("from", "`URL` of the old service [$"+envFromAddress+"]"),
 		instanceFlag(),
@@ -153,6 +155,9 @@ func getAll[T any](ctx context.Context, o *oldService, what, path string, idOf f
 				known[id], all = true, append(all, item)
 			}
 		}
+		if len(all) > maxItems {
+			return nil, fmt.Errorf("in the old service, %s: the list has more than %s entries", what, command.FormatCount(maxItems))
+		}
 		// A service may give fewer than it is asked for, so a short page need not be the last. One
 		// that ignores the offset gives the same page again.
 		if offset += len(page) - 1; len(page) <= 1 || offset > 2*len(all) {
@@ -168,6 +173,16 @@ type oldKey struct {
 }
 
 func (k oldKey) keyRing() string { return cmp.Or(k.KeyRingID, client.DefaultKeyRing) }
+
+func (k oldKey) kind() string {
+	if k.Extractable {
+		return "standard"
+	}
+	return "root"
+}
+
+// hidesPayload reports whether the key is a standard key that the service does not give out.
+func (k oldKey) hidesPayload() bool { return k.Extractable && k.State == client.KeySuspended }
 
 // isAES reports whether the key is a root key or a standard key. The published service has two
 // words for that.
@@ -204,6 +219,16 @@ func (o *oldService) keys(ctx context.Context) (all []oldKey, err error) {
 		if all[n].ID = service.FormatID(id); k.Expiration != nil && k.Expiration.IsZero() {
 			all[n].Expiration = nil
 		}
+	}
+	return all, err
+}
+
+// instancePolicies needs the role Manager for the whole instance. So its success also shows that no
+// list is cut down to some key rings, which a list itself does not say.
+func (o *oldService) instancePolicies(ctx context.Context) ([]client.InstancePolicy, error) {
+	all, err := get[client.InstancePolicy](ctx, o, "reading the policies of the instance", "/instance/policies")
+	if isAboutTheCall(kmsclient.RefusalIn(err)) {
+		err = fmt.Errorf("%w. An API key that is no Manager of the whole instance may not see all keys", err)
 	}
 	return all, err
 }

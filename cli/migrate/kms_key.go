@@ -28,6 +28,20 @@ type copiedKey struct {
 
 var errDifferentKey = bulk.Reason{Code: "different", Advice: "Another key has this id here, or had it until it was purged. Use another cluster for this key."}
 
+var errNoPayload = bulk.Reason{Code: "no-payload", Advice: "The old service does not give out their payloads. " +
+	"If a key is disabled there, enable it, and then run `tumbler migrate kms`."}
+
+// checkMovable returns why no cluster can take the key, or nil.
+func (k oldKey) checkMovable() error {
+	switch {
+	case !k.isAES():
+		return bulk.Reason{Code: "type", Advice: "These are neither root keys nor standard keys, and /api/v2 cannot use them."}
+	case k.State == client.KeyPreActive:
+		return bulk.Reason{Code: "pre-active", Advice: "These keys are not active yet. Run `tumbler migrate kms` when they are."}
+	}
+	return nil
+}
+
 // isAboutTheCall reports whether other calls of the old service can still succeed. The published
 // service answers 401 if a role is missing, and 500 for a damaged key.
 func isAboutTheCall(r kmsclient.Refusal) bool {
@@ -47,10 +61,8 @@ func (m *kmsMove) moveKey(ctx context.Context, theirs oldKey) (err error) {
 	if err != nil {
 		return err
 	}
-	k := copiedKey{ID: theirs.ID, Name: theirs.Name, Kind: "root", KeyRing: want.KeyRing, Notes: []string{}}
-	if want.Extractable {
-		k.Kind = "standard"
-	} else if theirs.Imported {
+	k := copiedKey{ID: theirs.ID, Name: theirs.Name, Kind: theirs.kind(), KeyRing: want.KeyRing, Notes: []string{}}
+	if !want.Extractable && theirs.Imported {
 		k.Notes = append(k.Notes, "Imported there, and with generated material here")
 	}
 	ours, err := m.to.Metadata(ctx, k.ID)
@@ -85,11 +97,8 @@ func (m *kmsMove) read(ctx context.Context, k oldKey) (want client.OldKey, err e
 		ID: k.ID, From: m.from.instance, Name: k.Name, Description: k.Description, Aliases: k.Aliases, Tags: k.Tags, State: k.State,
 		Extractable: k.Extractable, Expiration: k.Expiration, KeyRing: k.keyRing(), DryRun: m.result.DryRun,
 	}
-	switch {
-	case !k.isAES():
-		return want, bulk.Reason{Code: "type", Advice: "These are neither root keys nor standard keys, and /api/v2 cannot use them."}
-	case k.State == client.KeyPreActive:
-		return want, bulk.Reason{Code: "pre-active", Advice: "These keys are not active yet. Run the command again when they are."}
+	if err := k.checkMovable(); err != nil {
+		return want, err
 	}
 	if want.KeyPolicies, err = m.from.policies(ctx, k.ID); err != nil && !isUnknownCall(err) {
 		return want, err
@@ -104,7 +113,7 @@ func (m *kmsMove) read(ctx context.Context, k oldKey) (want client.OldKey, err e
 		if want.Registrations, err = m.from.registrations(ctx, k.ID); isUnknownCall(err) {
 			err = nil
 		}
-	} else if want.Rotation = nil; k.State != client.KeySuspended {
+	} else if want.Rotation = nil; !k.hidesPayload() {
 		want.Payload, err = m.from.payload(ctx, k.ID)
 	}
 	return want, err
@@ -113,11 +122,10 @@ func (m *kmsMove) read(ctx context.Context, k oldKey) (want client.OldKey, err e
 // create copies a key, and returns it as it is here.
 func (m *kmsMove) create(ctx context.Context, k *copiedKey, want client.OldKey) (client.Key, error) {
 	if err := m.noKeyRing[want.KeyRing]; err != nil {
-		return client.Key{}, bulk.Reason{Code: "key-ring", Advice: "Their key ring cannot be made here. Move them to another one there. " + err.Error()}
+		return client.Key{}, err
 	}
 	if want.Extractable && len(want.Payload) == 0 {
-		return client.Key{}, bulk.Reason{Code: "no-payload", Advice: "The old service does not give out their payloads. " +
-			"If a key is disabled there, enable it, and run the command again."}
+		return client.Key{}, errNoPayload
 	}
 	if len(want.Registrations) > service.MaxRegistrations {
 		rank := map[bool]int{true: 0, false: 1}

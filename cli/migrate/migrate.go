@@ -9,7 +9,7 @@ import (
 
 // Command returns `tumbler migrate`.
 func Command(s command.Streams) *urfave.Command {
-	return &urfave.Command{Name: "migrate", Usage: "Copy the keys of another service", Subcommands: []*urfave.Command{{
+	return &urfave.Command{Name: "migrate", Usage: "Copy the keys of another service", Subcommands: []*urfave.Command{planCommand(s), {
 		Name:  "vault",
 		Usage: "Copy the keys of a transit mount of Vault or OpenBao",
 		Description: "This copies each key with all its versions and settings, and then proves it: what Vault encrypts and signs, " +
@@ -39,7 +39,7 @@ func Command(s command.Streams) *urfave.Command {
 		Usage: "Copy the keys of a service with /api/v2, such as Hyper Protect Crypto Services",
 		Description: "This copies the key rings, and the keys with their ids, aliases, states, policies and registrations. " +
 			"Standard keys keep their payloads. Root keys get new material, so the first run switches on the bridge, " +
-			"through which their old ciphertexts still open. Then it proves each key. " +
+			"through which their old ciphertexts still open. Then it proves each key, and names those that cloud services use. " +
 			"It changes nothing in the old service, and never replaces a key, so you can stop it and run it again.\n\n" +
 			"You need the role Manager for both instances. The API key of the old one is in " + envFromAPIKey + ", " +
 			"or in --from-api-key-file. The cluster stores it, encrypted, while the bridge is on.\n\n" +
@@ -69,8 +69,10 @@ func Command(s command.Streams) *urfave.Command {
 		Usage: "Say whether the old service is still needed",
 		Description: "For each copied root key this shows how many calls needed the old service, and when the last one was. " +
 			"It also says what the cluster cannot know. You need the role Reader for the instance.\n\n" +
-			"Example:\n   tumbler migrate status",
-		Flags:  command.KMSFlags(),
+			"It asks the old service for registrations: the buckets, databases and volumes of cloud services that use a key. " +
+			"The answer is never \"perhaps\" while there is one, or if it cannot ask as a Manager of the whole old instance.\n\n" +
+			"Example:\n   tumbler migrate status --from-api-key-file manager.key",
+		Flags:  oldServiceFlags(command.BoolFlag("one-instance", "leave out the keys that came from other instances than --from-instance")),
 		Action: command.Action(s, showStatus),
 	}}}
 }

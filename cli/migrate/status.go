@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"maps"
 	"slices"
 	"time"
 
@@ -18,6 +19,7 @@ var unknowns = []string{
 	"Ciphertexts that no program has sent here: those in backups, and those of programs that unwrap only at a restart. " +
 		"Restart each program, and give the others to `tumbler migrate remember`.",
 	"Programs that still call the old service, and wrap there. Only its audit log shows them.",
+	"Cloud services that use a key without a registration. They too are only in that audit log.",
 	"Keys that were made there since the last `tumbler migrate kms`, and keys that it has left behind.",
 	"Ciphertexts of the transit interface, if the old service is a Tumbler. They do not pass the bridge.",
 	"Failed calls on other nodes in the last 30 seconds.",
@@ -33,7 +35,8 @@ const (
 var answerTexts = map[string]string{
 	answerUnknown: "This cluster cannot tell: no root key was copied here. `tumbler migrate kms` copies them.",
 	answerNotYet:  "Not yet. Check each of these reasons:",
-	answerPerhaps: "Perhaps. No program has needed the old service for a week. Check what this cluster cannot know, below.",
+	answerPerhaps: "Perhaps. No program has needed the old service for a week, and no key has a registration there. " +
+		"Check what this cluster cannot know, below.",
 }
 
 // statusResult is the result of `tumbler migrate status`.
@@ -42,6 +45,7 @@ type statusResult struct {
 	Answer     string   `json:"answer"`
 	Objections []string `json:"objections"`
 	CannotKnow []string `json:"cannot_know"`
+	cloudUse
 }
 
 // wholeStatus returns the status with the keys of all pages.
@@ -79,8 +83,46 @@ func showStatus(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	instance, err := oldInstance(i)
+	if i.Bool("one-instance") {
+		if err != nil {
+			return err
+		}
+		status.Keys = slices.DeleteFunc(status.Keys, func(k client.CopiedRootKey) bool { return k.From != instance })
+		status.Bridges = slices.DeleteFunc(status.Bridges, func(b client.Bridge) bool { return b.Instance != instance })
+	}
 	r := judge(status, time.Now())
+	if old, err := newOldService(i); err != nil {
+		r.addCloudUse(instance, unknownUse(err))
+	} else {
+		done := i.Busy("Asking the old service for registrations")
+		r.addCloudUse(instance, old.wholeCloudUse(ctx))
+		done()
+	}
+	if ctx.Err() != nil {
+		return command.ErrInterrupted
+	}
 	return i.PrintResult(r, r.print)
+}
+
+// addCloudUse objects unless every old instance is known to have no registration. The copies of
+// registrations cannot show that: they lack newer ones, and those of keys that were never copied.
+func (r *statusResult) addCloudUse(instance string, use cloudUse) {
+	others := map[string]bool{}
+	for _, k := range r.Keys {
+		others[k.From] = true
+	}
+	for _, b := range r.Bridges {
+		others[b.Instance] = true
+	}
+	r.cloudUse, r.Objections = use, slices.Insert(r.Objections, 0, use.warnings()...)
+	if delete(others, instance); instance != "" && len(others) > 0 {
+		r.Objections = append(r.Objections, "Other old instances were not asked for registrations. Ask each with --from-instance and --one-instance: "+
+			someOf(slices.Sorted(maps.Keys(others))))
+	}
+	if len(use.RegisteredKeys) > 0 || r.Answer == answerPerhaps && len(r.Objections) > 0 {
+		r.Answer = answerNotYet
+	}
 }
 
 // quietTime is how long no call must have needed the old service.
@@ -90,7 +132,7 @@ func judge(s client.MigrationStatus, now time.Time) statusResult {
 	slices.SortFunc(s.Keys, func(a, b client.CopiedRootKey) int {
 		return cmp.Or(lastNeeded(b).Compare(lastNeeded(a)), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
-	r := statusResult{s, answerPerhaps, []string{}, unknowns}
+	r := statusResult{MigrationStatus: s, Answer: answerPerhaps, Objections: []string{}, CannotKnow: unknowns}
 	object := func(text string, holds func(client.CopiedRootKey) bool) {
 		var names []string
 		for _, k := range s.Keys {
@@ -127,6 +169,9 @@ func (r statusResult) print(w io.Writer) {
 	command.PrintWrapped(w, "", answerTexts[r.Answer])
 	for _, text := range r.Objections {
 		command.PrintWrapped(w, "  - ", command.Sprintf("%s", text))
+	}
+	if len(r.RegisteredKeys) > 0 {
+		command.PrintWrapped(w, "", moveResourcesFirst)
 	}
 	if len(r.Keys)+len(r.Bridges) == 0 {
 		return

@@ -1,23 +1,15 @@
 package operations_test
 
 import (
-	"cmp"
 	"encoding/base64"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
-	"io"
-	"log"
 	"net/http"
-	"net/http/httptest"
-	"net/http/httputil"
-	"net/url"
 	"os"
 	"os/exec"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -26,6 +18,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/rescue"
+	"tumbler/tests/fixtures/hosted"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
@@ -64,43 +57,15 @@ func (p *program) mustOpenAll(service *kp.Client) {
 	}
 }
 
-// oldService is a cluster behind a front that limits the rate, and has a CA of its own.
+// oldService is a cluster behind a front that answers as the hosted service does.
 type oldService struct {
 	*harness.Cluster
-	front    *httptest.Server
-	requests atomic.Int64
-	held     atomic.Pointer[chan struct{}]    // proofs of root keys wait until it is closed
-	changes  atomic.Pointer[strings.Replacer] // of answers, which keep their length
+	front *hosted.KMS
 }
 
 func newOldService(t *testing.T) *oldService {
-	o := &oldService{Cluster: harness.NewCluster(t, 1, 1)}
-	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "https", Host: o.Node(1).Address()})
-	proxy.Transport, proxy.ErrorLog = o.Transport(), log.New(io.Discard, "", 0)
-	proxy.ModifyResponse = func(r *http.Response) error {
-		body, err := io.ReadAll(r.Body)
-		_ = r.Body.Close()
-		r.Body = io.NopCloser(strings.NewReader(cmp.Or(o.changes.Load(), strings.NewReplacer()).Replace(string(body))))
-		return err
-	}
-	o.front = httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if held := o.held.Load(); held != nil && strings.HasSuffix(r.URL.Path, "/wrap") {
-			<-*held
-		}
-		if o.requests.Add(1)%40 == 0 {
-			w.Header().Set("Retry-After", "1")
-			w.WriteHeader(http.StatusTooManyRequests)
-			return
-		}
-		proxy.ServeHTTP(w, r)
-	}))
-	t.Cleanup(o.front.Close)
-	mustWrite(t, o.Path("front.pem"), string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: o.front.Certificate().Raw})))
-	return o
-}
-
-func (o *oldService) environment() []string {
-	return []string{"TUMBLER_FROM=" + o.front.URL, "TUMBLER_FROM_CA=" + o.Path("front.pem"), "TUMBLER_FROM_INSTANCE=" + o.Instance, "TUMBLER_FROM_API_KEY=" + o.APIKey}
+	c := harness.NewCluster(t, 1, 1)
+	return &oldService{c, hosted.NewKMS(t, c)}
 }
 
 // fill creates keys of every kind, and returns their ids by their names.
@@ -130,7 +95,9 @@ func (o *oldService) fill(t *testing.T) map[string]string {
 		ids[r.Name] = made.ID
 	}
 	require.NoError(t, k.CreateRegistration(ctx, "orders", "crn:v1:example:private:postgres:eu:::database:orders", client.RegistrationSettings{PreventKeyDeletion: true}))
-	for _, line := range []string{"disable disabled", "disable locked", "delete deleted --yes"} {
+	o.front.Register("clash", "cloud-object-storage", "bucket:bills")
+	o.front.Register("deleted", "cloud-object-storage", "bucket:archive")
+	for _, line := range []string{"disable disabled", "disable locked", "delete deleted --force --yes"} {
 		o.MustRun(strings.Fields("kms key " + line)...)
 	}
 	o.MustRun("kms", "instance-policy", "set", "--rotation", "6", "--allowed-ip", "127.0.0.0/8,::1")
@@ -149,6 +116,7 @@ type migrated struct {
 		Proved bool
 	}
 	Deleted      []struct{ Name string }
+	Registered   []struct{ Name string } `json:"registered_keys"`
 	Policies     []string
 	BridgeIsOn   bool              `json:"bridge_is_on"`
 	PoliciesLeft map[string]string `json:"policies_left"`
@@ -161,6 +129,7 @@ func migrate(t *testing.T, c *harness.Cluster, flags ...string) (m migrated) {
 	require.Error(t, err, out)
 	require.NoError(t, json.NewDecoder(strings.NewReader(out[strings.Index(out, "{"):])).Decode(&m), out)
 	require.Equal(t, "[{clash KEY_ALIAS_NOT_UNIQUE_ERR} {locked no-payload}]", fmt.Sprint(m.Left), out)
+	require.Equal(t, "[{clash} {deleted} {orders}]", fmt.Sprint(m.Registered), out)
 	return m
 }
 
@@ -182,7 +151,11 @@ func mustCopyAll(t *testing.T, c *harness.Cluster, old *oldService) {
 	held := make(chan struct{})
 	release := sync.OnceFunc(func() { close(held) })
 	defer release()
-	old.held.Store(&held)
+	old.front.Before.Store(new(func(r *http.Request) {
+		if strings.HasSuffix(r.URL.Path, "/wrap") { // the proof of a root key
+			<-held
+		}
+	}))
 	require.NoError(t, killed.Start())
 	c.WaitFor("some keys to be copied", func() (bool, string) { return countKeys(t, c) > 3, "they are not" })
 	require.NoError(t, killed.Process.Kill())
@@ -220,6 +193,7 @@ func mustKeepTheChoiceOfBridge(t *testing.T, c *harness.Cluster, old *oldService
 	c.MustRun("migrate", "bridge", "off")
 	require.False(t, migrate(t, c).BridgeIsOn)
 	old.MustRun("kms", "apikey", "create", "--name", "shop", "--role", "Reader", "--only-key-ring", "shop", "--secret-out", old.Path("shop.key"))
+	mustNameRegisteredKeys(t, c, old)
 	mustFail(t, c, "may not see all keys", "migrate", "kms", "--from-api-key-file", old.Path("shop.key"))
 	mustFail(t, c, "does not see 15 copied root keys", "migrate", "bridge", "on", "--from-api-key-file", old.Path("shop.key"))
 	old.MustRun("kms", "apikey", "create", "--name", "bridge", "--role", "Reader", "--secret-out", old.Path("bridge.key"))
@@ -234,7 +208,7 @@ func mustCopyAnOddKey(t *testing.T, c *harness.Cluster, old *oldService) {
 	})
 	require.NoError(t, err)
 	require.NoError(t, old.KMS(1).CreateRegistration(t.Context(), "odd", crn, client.RegistrationSettings{PreventKeyDeletion: true, Description: "two_lines"}))
-	old.changes.Store(strings.NewReplacer("2199-01-01", "9999-01-01", "odd_alias", "odd.alias", "two_lines", `two\nline`))
+	old.front.Changes.Store(strings.NewReplacer("2199-01-01", "9999-01-01", "odd_alias", "odd.alias", "two_lines", `two\nline`))
 	out := c.MustRun("migrate", "kms", "--only", "odd")
 	for _, text := range []string{"1 proved", "Without the expiration date", "Without an alias", "Without the texts of a registration"} {
 		require.Contains(t, out, text)
@@ -258,12 +232,14 @@ func TestProgramsMoveIn(t *testing.T) { //nolint:paralleltest // the published c
 		old.MustRun("kms", "key", "rotate", "orders")
 	}
 	forgetful.data = append(forgetful.data, storedKey{Key: "expired", Ciphertext: ids["ciphertext of expired"], plaintext: base64.StdEncoding.EncodeToString([]byte("late"))})
-	c.CommandEnv = old.environment()
+	mustPlan(t, old, ids)
+	c.CommandEnv = old.front.Environment()
 	mustCopyAll(t, c, old)
 	mustKeepTheChoiceOfBridge(t, c, old)
 	mustCopyAnOddKey(t, c, old)
 
 	service = c.KeyProtectClient(1)
+	old.front.ExpireTokens()
 	careful.mustOpenAll(service)
 	c.StartRotation("--policy", "restricted", "--hold")
 	c.WaitRotationState(client.StateRewrapped)
@@ -291,7 +267,7 @@ func TestProgramsMoveIn(t *testing.T) { //nolint:paralleltest // the published c
 	orders := status.Keys[0]
 	require.Equal(t, []any{uint64(17), "orders", uint64(8), uint64(6)}, []any{status.DataKeys, orders.Name, orders.DataKeys, orders.Served.Calls})
 	require.NotZero(t, orders.Failed.Calls)
-	require.Contains(t, c.MustRun("migrate", "status"), "Not yet")
+	require.Regexp(t, `(?s)Not yet.*registrations were not read`, c.MustRun("migrate", "status"))
 
 	mustOpenAll := func() {
 		t.Helper()
