@@ -45,6 +45,7 @@ var checksums = map[string]string{
 
 	"0.9.0-alpha.1": "89704ca83ea86c8ea92dd18876ebd4153a0b58303a9632a9713272e903af06ac",
 	"0.9.0-alpha.2": "8f92080af75d2b656fe1e2e02ae3177647591579c9daf25fef2cb583b9a760a2",
+	"0.9.0-alpha.3": "9ff46128ad5f4133b264654b3e5851b87710e2d7d8ad8f7a0e68a03a83fbdc8e",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

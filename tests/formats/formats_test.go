@@ -38,6 +38,7 @@ var frozen = map[uint32]string{
 	9: "edee17ccd07c27653ba4cb72afabf40dfe9651f9b1feec3732d40816014b044b",
 
 	10: "5e07f9851b3f07b6766842c052a99a8f1827e4e3375509a7198f2f6fd05c4469",
+	11: "331ca0af55f91ee66da2f4cea5cdfcf67cb13f49c5fea0071f869d796c4f604d",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

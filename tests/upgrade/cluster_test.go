@@ -288,5 +288,9 @@ func restoreBackup(s *site) {
 	s.restore(s.Path("backup.tumbler"))
 	// A restored cluster has no join tokens.
 	s.archive.Calls["operations"] = slices.DeleteFunc(s.archive.Calls["operations"], func(c call) bool { return strings.HasSuffix(c.Request, joinTokens) })
+	// Nor has it proposals.
+	for i, c := range s.archive.Calls["withdrawn proposal"] {
+		s.archive.Calls["withdrawn proposal"][i] = call{Request: c.Request, Status: http.StatusNotFound}
+	}
 	s.useAll("restored")
 }

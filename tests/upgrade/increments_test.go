@@ -69,15 +69,22 @@ func writeRestorePoint(s *site) {
 	s.recordGet(admin + "rotations")
 }
 
+// viewOfBackup opens the state in the release's last backup.
+func (s *site) viewOfBackup() *fsm.View {
+	_, state, err := rescue.Open(s.t.Context(), s.Path("backup.tumbler"), s.t.TempDir(), fsm.FeatureLevel)
+	s.must(err)
+	s.t.Cleanup(func() { state.Close() })
+	view, err := state.View()
+	s.must(err)
+	s.t.Cleanup(func() { view.Close() })
+	return view
+}
+
 // readRestorePoint decodes the stored order, since no command shows it. The term mark of a restore
 // has its digest.
 func readRestorePoint(s *site) {
-	_, state, err := rescue.Open(s.t.Context(), s.Path("backup.tumbler"), s.t.TempDir(), fsm.FeatureLevel)
-	s.must(err)
-	defer state.Close()
-	view, err := state.View()
-	s.must(err)
-	defer view.Close()
+	view := s.viewOfBackup()
+	var err error
 	var at fsm.Position
 	for len(at.Term) != len(fsm.Digest{}) {
 		s.equal("a later entry may be the restore", at.Index < view.Index(), true)

@@ -78,6 +78,9 @@ var kinds = []kind{
 	{name: "policy of mechanisms", since: "0.4.0", write: writeMechanismPolicy, use: useMechanismPolicy},
 	{name: "held blobs of a replaced master key", since: "0.1.0", write: writeHeldBlobs, use: useHeldBlobs},
 	{name: "invitations", since: "0.1.0", write: writeInvitations, consume: setUpFromInvitations},
+	{name: "invitations for a restore", since: "0.9.0-alpha.3", write: writeRestoreInvitations, consume: setUpForRestore},
+	{name: "set-up file and invited workstation", since: "0.9.0-alpha.3", write: writeSetupFile, consume: finishSetup},
+	{name: "half-done change of nodes", since: "0.9.0-alpha.3", write: writeNodeChange, consume: finishNodeChange},
 	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},
 	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
 	{name: "smart cards", since: "0.8.0", needsSoftHSM: true, write: writeCards, use: useCards, consume: useKeyPartsOnCards},
@@ -101,6 +104,8 @@ var kinds = []kind{
 	{name: "KMIP objects in the log", since: "0.8.0", write: writeKMIP, use: useKMIP},
 	{name: "data key in the log", since: "0.8.0", write: writeNewestDataKey},
 	{name: "wrapping key in the log", since: "0.9.0-alpha.1", write: writeWrappingKey, use: useWrappingKey},
+	{name: "withdrawn proposal", since: "0.9.0-alpha.3", write: writeWithdrawnProposal},
+	{name: "remembered settings", since: "0.9.0-alpha.3", write: writeSettings, consume: readSettings},
 	{name: "backup", since: "0.1.0", write: writeBackup, consume: restoreBackup},
 	{name: "last intake in the backup", since: "0.9.0-alpha.2", consume: takeSkippedKey},
 }

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"io/fs"
 	"net"
@@ -24,6 +25,7 @@ import (
 	"testing"
 	"time"
 
+	"tumbler/cli/command"
 	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/harness"
 )
@@ -271,8 +273,21 @@ func words(line string, more ...string) []string { return append(strings.Fields(
 // run runs a command of tumbler, and returns the JSON that it prints.
 func (s *site) run(line string, more ...string) any {
 	s.t.Helper()
-	out := s.MustRun(append(words(line, more...), "--output", "json")...)
-	var printed any
+	return s.printedBy(line, s.MustRun(append(words(line, more...), "--output", "json")...))
+}
+
+// runDegraded is run for a command that may end with command.ExitDegraded, such as a proposal.
+func (s *site) runDegraded(line string, more ...string) any {
+	s.t.Helper()
+	out, err := s.Run(append(words(line, more...), "--output", "json")...)
+	if exit, ok := errors.AsType[*exec.ExitError](err); err != nil && (!ok || exit.ExitCode() != command.ExitDegraded) {
+		s.t.Fatalf("tumbler %s: %v\n%s", line, err, out)
+	}
+	return s.printedBy(line, out)
+}
+
+func (s *site) printedBy(line, out string) (printed any) {
+	s.t.Helper()
 	if start := strings.Index("\n"+out, "\n{"); start < 0 || json.NewDecoder(strings.NewReader(out[start:])).Decode(&printed) != nil {
 		s.t.Fatalf("tumbler %s printed no JSON: %s", line, out)
 	}
