@@ -288,3 +288,26 @@ func TestTheNumbersOfAWrappedRSAKeyAreMeasuredFirst(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyKeyWrapTakesZerosAfterAPrivateKey(t *testing.T) {
+	key := must(newPair("EC_KEY_PAIR_GEN", onCurve("P-256").With(ck.Template{ck.CKA_EXTRACTABLE: yes}))).private
+	der := pkcs8Of(key) // 67 bytes
+	for _, c := range []struct {
+		mechanism ck.Mechanism
+		padding   []byte
+		want      ck.Code
+	}{
+		{named("AES_KEY_WRAP"), make([]byte, 5), ck.CKR_OK},
+		{named("AES_KEY_WRAP_PAD"), make([]byte, 5), ck.CKR_OK},
+		{named("AES_KEY_WRAP_PAD"), make([]byte, 4), ck.CKR_WRAPPED_KEY_INVALID},
+		{named("AES_KEY_WRAP_PAD"), make([]byte, 13), ck.CKR_WRAPPED_KEY_INVALID},
+		{named("AES_KEY_WRAP_PAD"), []byte{0, 0, 0, 0, 1}, ck.CKR_WRAPPED_KEY_INVALID},
+		{withValue(named("AES_CBC_PAD"), someBytes(16)), make([]byte, 5), ck.CKR_WRAPPED_KEY_INVALID},
+	} {
+		wrapped := must(single(ck.Encrypt, c.mechanism, transportKey, append(der, c.padding...), nil))
+		got, err := Unwrap(c.mechanism, wrapped, transportKey, nil, ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_PRIVATE_KEY)})
+		if wantCode(t, Name(c.mechanism.Type), err, c.want); err == nil {
+			wantBytes(t, "the public key", spkiOf(got), spkiOf(key))
+		}
+	}
+}

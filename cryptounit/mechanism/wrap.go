@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
+	"encoding/asn1"
 	"errors"
 	"slices"
 
@@ -72,7 +73,7 @@ func Unwrap(m ck.Mechanism, wrapped []byte, kek, mac *Key, asked ck.Template) (*
 	}
 	components := secretKey(secretTypeOf(asked), plaintext)
 	if asked.Class() == ck.CKO_PRIVATE_KEY {
-		components = parsePKCS8(plaintext)
+		components = parsePKCS8(withoutZeroPadding(m, plaintext))
 	}
 	if components == nil || asked.Has(ck.CKA_KEY_TYPE) && asked.KeyType() != components.KeyType() ||
 		asked.Has(ck.CKA_VALUE_LEN) && asked.Number(ck.CKA_VALUE_LEN) != uint64(len(plaintext)) {
@@ -83,6 +84,21 @@ func Unwrap(m ck.Mechanism, wrapped []byte, kek, mac *Key, asked ck.Template) (*
 		key.describeAs(kek.unwrapTemplate())
 	}
 	return key, err
+}
+
+// withoutZeroPadding removes the zeros with which some tokens fill a private key to a multiple of 8
+// bytes for AES key wrap. SoftHSM 2.6 does that even for CKM_AES_KEY_WRAP_PAD. With a mechanism
+// whose ciphertext can be changed, the check would be a padding oracle.
+func withoutZeroPadding(m ck.Mechanism, der []byte) []byte {
+	const blockSize = 8
+	if !slices.Contains(guardedWraps, m.Type) || len(der)%blockSize != 0 {
+		return der
+	}
+	rest, err := asn1.Unmarshal(der, new(asn1.RawValue))
+	if err != nil || len(rest) >= blockSize || !isZero(rest) {
+		return der
+	}
+	return der[:len(der)-len(rest)]
 }
 
 var (
