@@ -3,7 +3,7 @@
 // Package pkcs11_test runs real programs with the PKCS #11 module and GREP11, on a cluster of
 // five nodes: first while it is quiet, then while its master key is rotated again and again and
 // nodes are killed. No check repeats a call that has failed: only the module does. The recipes come
-// from docs/use/pkcs11.md.
+// from docs/use/pkcs11.md. The part "migrate" moves tokens and blobs to a second cluster.
 //
 // `make pkcs11` runs the long form. `make pkcs11 ONLY=quiet/nginx` runs some checks. Only the long
 // form has these parts: "paused"; "modern", which runs the recipes under that profile; and "old",
@@ -109,6 +109,7 @@ func testModule(t *testing.T, bin string) {
 	c.Sub("paused", s.testPausedNode)
 	c.Sub("restricted", s.testRestrictedRotation)
 	if !*oldModule {
+		c.Sub("migrate", s.testMigrate)
 		c.Sub("modern", s.testModern)
 	}
 	c.MustHaveEqualDigests()

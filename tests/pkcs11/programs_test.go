@@ -170,13 +170,18 @@ func checkSSH(e *env) {
 	require.Contains(e, e.read("sshd.log"), "Accepted publickey")
 }
 
-// checkNginx makes full TLS handshakes with nginx, 1,000 in the long form. Both of its workers must
-// serve some, and no worker may be replaced.
+// checkNginx is checkHandshakes with a new token.
 func checkNginx(e *env, start string) {
+	e.useTokens(e.newLabel())
+	checkHandshakes(e, start)
+}
+
+// checkHandshakes makes full TLS handshakes with nginx, 1,000 in the long form. Both of its workers
+// must serve some, and no worker may be replaced.
+func checkHandshakes(e *env, start string) {
 	const clients = 8
 	handshakes := level.Pick(100, 1000)
 	port := must(harness.FreeBasePort(1)) + 10 // that of the first node, if a cluster had this base
-	e.useTokens(e.newLabel())
 	e.variables = append(e.variables, fmt.Sprint("PORT=", port), "PATH="+os.Getenv("PATH")+":/usr/sbin")
 	defer e.showLogIfFailed("error.log")
 	e.shell(start)
