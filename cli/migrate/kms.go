@@ -47,6 +47,7 @@ type deletedKey struct {
 type kmsMove struct {
 	from *oldService
 	to   *client.KMS
+	only map[string]bool // the ids of the keys to copy; nil: the flags decide
 	// noKeyRing says why a key ring cannot be made here.
 	noKeyRing map[string]error
 	policies  []client.InstancePolicy // of the old instance
@@ -60,11 +61,7 @@ func migrateKMS(ctx context.Context, i *command.Invocation) (err error) {
 	if m.from, err = newOldService(i); err != nil {
 		return err
 	}
-	m.result = kmsResult{
-		From: m.from.settings.Endpoint, Instance: m.from.instance, DryRun: i.Bool("dry-run"),
-		Keys: []copiedKey{}, Deleted: []deletedKey{}, KeyRings: []string{}, SharedKeyRings: []string{}, Policies: []string{}, PoliciesLeft: map[string]string{},
-	}
-	if m.to, err = i.KMSClient(ctx); err != nil {
+	if err = m.connect(ctx, i); err != nil {
 		return err
 	}
 	own, err := m.to.InstancePolicies(ctx) // it needs the same role as the copies
@@ -75,17 +72,31 @@ func migrateKMS(ctx context.Context, i *command.Invocation) (err error) {
 	if err != nil {
 		return err
 	}
-	jobs := make([]bulk.Job, len(keys))
-	for n, k := range keys {
-		jobs[n] = bulk.Job{ID: k.ID, Name: k.Name, Do: func(ctx context.Context) error { return m.moveKey(ctx, k) }}
-	}
-	if err = m.result.Run(ctx, i, keysAtOnce, jobs); err == nil && !i.Has("only") {
+	if err = m.moveKeys(ctx, i, keys); err == nil && !i.Has("only") {
 		err = m.copyPolicies(ctx, own)
 	}
 	if err != nil {
 		return fmt.Errorf("%w. To go on, run the command again", err)
 	}
-	return m.result.print(i)
+	return m.result.Print(i, &m.result, m.result.lines(i)...)
+}
+
+// connect begins the result, and connects to this cluster.
+func (m *kmsMove) connect(ctx context.Context, i *command.Invocation) (err error) {
+	m.result = kmsResult{
+		From: m.from.settings.Endpoint, Instance: m.from.instance, DryRun: i.Bool("dry-run"),
+		Keys: []copiedKey{}, Deleted: []deletedKey{}, KeyRings: []string{}, SharedKeyRings: []string{}, Policies: []string{}, PoliciesLeft: map[string]string{},
+	}
+	m.to, err = i.KMSClient(ctx)
+	return err
+}
+
+func (m *kmsMove) moveKeys(ctx context.Context, i *command.Invocation, keys []oldKey) error {
+	jobs := make([]bulk.Job, len(keys))
+	for n, k := range keys {
+		jobs[n] = bulk.Job{ID: k.ID, Name: k.Name, Do: func(ctx context.Context) error { return m.moveKey(ctx, k) }}
+	}
+	return m.result.Run(ctx, i, keysAtOnce, jobs)
 }
 
 // prepare returns the keys to copy. It switches the bridge on, and makes the key rings.
@@ -107,6 +118,7 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		return nil, err
 	}
 	copied := copiesFrom(status, m.from.instance)
+	keys = slices.DeleteFunc(keys, func(k oldKey) bool { return m.only != nil && !m.only[k.ID] })
 	if keys, err = selected(keys, i.CommaSeparated("only", "")); err != nil {
 		return nil, err
 	}
@@ -128,7 +140,7 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		}
 		i.Infof("The bridge is switched on, with this API key. Give it one of a Reader: `tumbler migrate bridge on`.")
 	}
-	return keys, m.copyKeyRings(ctx, keys, !i.Has("only"))
+	return keys, m.copyKeyRings(ctx, keys, !i.Has("only") && m.only == nil)
 }
 
 // selected returns the keys that have one of these ids or aliases, or all if none is given.
@@ -241,7 +253,8 @@ func (m *kmsMove) copyPolicies(ctx context.Context, own []client.InstancePolicy)
 	return nil
 }
 
-func (r *kmsResult) print(i *command.Invocation) error {
+// lines completes the counts, and returns the text for people. For a dry run it prints a table.
+func (r *kmsResult) lines(i *command.Invocation) []string {
 	slices.SortFunc(r.Keys, func(a, b copiedKey) int { return slices.Compare([]string{a.Name, a.ID}, []string{b.Name, b.ID}) })
 	table, notes, proved := command.NewTable("ID", "NAME", "KIND", "WOULD BE"), map[string][]string{}, 0
 	for _, k := range r.Keys {
@@ -294,7 +307,7 @@ func (r *kmsResult) print(i *command.Invocation) error {
 		add(true, "WARNING: %s", warning)
 	}
 	add(len(r.RegisteredKeys) > 0, "%s", moveResourcesFirst)
-	return r.Print(i, r, lines...)
+	return lines
 }
 
 // someOf returns the first names of a list, for people.

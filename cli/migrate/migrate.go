@@ -51,7 +51,7 @@ func Command(s command.Streams) *urfave.Command {
 			command.BoolFlag("dry-run", "list what would be copied and what cannot be, and change nothing"),
 		),
 		Action: command.Action(s, migrateKMS),
-	}, tokenCommand(s), blobsCommand(s), bridgeCommand(s), {
+	}, tokenCommand(s), blobsCommand(s), orchestratorCommand(s), bridgeCommand(s), {
 		Name:      "remember",
 		Usage:     "Send a list of old ciphertexts through the bridge",
 		ArgsUsage: "FILE",

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/credentials"
 	"tumbler/internal/textfile"
 )
 
@@ -156,14 +157,14 @@ func keystoreFields(c *call, in client.Reference, old *client.Keystore) (f clien
 		return f, c.UsageErrorf("a keystore of type %s has no credentials", name)
 	}
 	if needsCredentials || givesCredentials {
-		err = c.readCredentials(t, secrets)
+		err = c.readCredentials(t, &f, secrets)
 	}
 	return f, err
 }
 
 // readCredentials reads one secret for each of t.credentials. A secret is never the value of a
 // flag, which every process on the machine could read.
-func (c *call) readCredentials(t keystoreType, secrets []*string) (err error) {
+func (c *call) readCredentials(t keystoreType, f *client.KeystoreFields, secrets []*string) (err error) {
 	path := c.String("credentials-file", "")
 	if path == "" || t.credentials == nil {
 		for n, name := range t.credentials {
@@ -179,43 +180,8 @@ func (c *call) readCredentials(t keystoreType, secrets []*string) (err error) {
 		}
 		return nil
 	}
-	text, err := c.ReadText(path)
-	if err != nil {
-		return fmt.Errorf("--credentials-file: %w", err)
-	}
-	switch lines := textfile.Lines(text); {
-	case t.wire == client.KeystoreAWS:
-		*secrets[0], *secrets[1], err = c.accessKey(text)
-	case t.wire == client.KeystorePKCS11:
-		*secrets[0], err = c.ExistingPIN(path, text)
-	case len(lines) != 1:
-		err = c.UsageErrorf("--credentials-file has %s, and needs 1: the %s", command.Plural(len(lines), "line"), t.credentials[0])
-	default:
-		*secrets[0] = textfile.Trim(lines[0])
-	}
-	return err
+	return credentials.Read(c.Invocation, "--credentials-file", path, t.wire, f)
 }
-
-// accessKey returns the access key of AWS in the text of --credentials-file. It chooses among
-// several profiles as the tools of AWS do.
-func (c *call) accessKey(text []byte) (id, secret string, err error) {
-	profile := c.Streams.Env(envAWSProfile)
-	key, err := textfile.ParseAccessKey(text, cmp.Or(profile, "default"))
-	switch {
-	case errors.Is(err, textfile.ErrSeveralAccessKeys):
-		return "", "", c.UsageErrorf("--credentials-file %v: leave only one, or set %s to the name of a profile in the file", err, envAWSProfile)
-	case err != nil:
-		return "", "", c.UsageErrorf("--credentials-file %v", err)
-	case key.SessionToken != "":
-		return "", "", c.UsageErrorf("--credentials-file has temporary credentials with a session token, which would expire: give the access key of an IAM user")
-	case key.Profile != "":
-		c.Infof("The access key is that of the profile %s.", key.Profile)
-	}
-	return key.ID, key.Secret, nil
-}
-
-// envAWSProfile is the variable that names a profile of ~/.aws/credentials.
-const envAWSProfile = "AWS_PROFILE"
 
 func keystoreStatus(c *call) error {
 	k, err := keystores.find(c)

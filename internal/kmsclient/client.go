@@ -71,7 +71,17 @@ func (c *Client) Ping(ctx context.Context, keyRing string) error {
 	return err
 }
 
-// Request is a call of /api/v2.
+// Orchestrator returns a client for /api/v4 at an address, with the tokens of c.
+func (c *Client) Orchestrator(policy endpoint.Policy, address string) (*Client, error) {
+	api, err := policy.Parse("endpoint of the orchestrator", address)
+	if err != nil {
+		return nil, err
+	}
+	base := strings.TrimSuffix(strings.TrimSuffix(strings.TrimSuffix(api.String(), "/"), "/api/v2"), "/api/v4")
+	return &Client{http: c.http, api: base + "/api/v4", tokenURL: c.tokenURL, apiKey: c.apiKey, bearer: c.bearer}, nil
+}
+
+// Request is a call of the service.
 type Request struct {
 	What         string // for errors, such as "rotating the key"
 	Method, Path string
@@ -96,7 +106,10 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 		if err != nil {
 			return err
 		}
-		header := http.Header{"Authorization": {"Bearer " + bearer.Value}, "Bluemix-Instance": {c.instance}}
+		header := http.Header{"Authorization": {"Bearer " + bearer.Value}}
+		if c.instance != "" { // the address of an orchestrator names its instance
+			header.Set("Bluemix-Instance", c.instance)
+		}
 		if body != nil {
 			header.Set("Content-Type", "application/json")
 		}
