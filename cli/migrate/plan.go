@@ -23,6 +23,8 @@ type planPart struct {
 
 var planParts = []planPart{
 	{fromFlags, planKMS},
+	{orchestratorPlanFlags, planOrchestrator},
+	{tokenPlanFlags, planTokens},
 }
 
 // neverListed is what the hosted service has, or serves, beyond the lists that a plan reads.

@@ -221,6 +221,10 @@ func (o Object) Notes() []string {
 	return notes
 }
 
+var ep11Curves = strings.NewReplacer(
+	"BP-256R", "brainpoolP256r1", "BP-384R", "brainpoolP384r1", "BP-512R", "brainpoolP512r1", "SECP256K1", "secp256k1", "ed25519", "edwards25519",
+)
+
 // meansMissing has the codes with which sides answer for an attribute that they do not have.
 var meansMissing = []ck.Code{
 	ck.CKR_ATTRIBUTE_TYPE_INVALID, ck.CKR_ATTRIBUTE_SENSITIVE, ck.CKR_ATTRIBUTE_VALUE_INVALID, ck.CKR_TEMPLATE_INCONSISTENT, ck.CKR_ARGUMENTS_BAD,
@@ -261,7 +265,7 @@ func (s *Side) read(ctx context.Context, o *Object, wanted ...ck.Attribute) erro
 		}
 	}
 	o.Attributes = o.Attributes.With(found)
-	if name, _ := asn1.Marshal(string(o.Attributes[ck.CKA_EC_PARAMS])); mechanism.CurveName(name) != "" { // EP11 also takes a name that is not in DER
+	if name, _ := asn1.Marshal(ep11Curves.Replace(string(o.Attributes[ck.CKA_EC_PARAMS]))); mechanism.CurveName(name) != "" { // EP11 also takes a name that is not in DER
 		o.Attributes[ck.CKA_EC_PARAMS] = name
 	}
 	return nil
