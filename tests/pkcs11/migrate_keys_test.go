@@ -14,6 +14,7 @@ import (
 	"maps"
 	"math/big"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/google/uuid"
@@ -130,6 +131,7 @@ func (o objects) without(names ...string) objects {
 // any other has encrypted it. f is 0 if the object can do neither.
 func oldUse(t ck.Template) (f ck.Function, m ck.Mechanism) {
 	switch {
+	case strings.HasPrefix(nameOf(t), oddPrefix):
 	case t.Is(ck.CKA_SIGN) && t.KeyType() == ck.CKK_EC:
 		return ck.Sign, ck.Mechanism{Type: p11.CKM_ECDSA}
 	case t.Is(ck.CKA_SIGN):

@@ -81,20 +81,28 @@ func (s *suite) testMigrate(t *testing.T) {
 			m.mustHave(m.objects.without(fixedKeys...))
 		}
 	})
+	run("odd-keys", checkMoveOfOddKeys)
+	run("odd-blobs", checkMoveOfOddBlobs)
 	run("modern", checkMoveUnderModern)
 }
 
-func checkMoveFromSoftHSM(m *migration) {
+// useSoftHSM stores the objects in a token of SoftHSM2.
+func (m *migration) useSoftHSM() *softhsm.Cards {
 	cards := softhsm.WithPIN(m.T, userPIN, "old")
 	source := &env{T: m.T, suite: &suite{lib: p11.New(cards.Module)}}
 	require.NoError(m, source.lib.Initialize())
 	m.oldResults = source.login(must(source.lib.GetSlotList(true))[0]).fill(m.objects)
 	require.NoError(m, source.lib.Finalize())
+	m.useModule(cards.Module, "old")
+	return cards
+}
+
+func checkMoveFromSoftHSM(m *migration) {
+	cards := m.useSoftHSM()
 	files := func() string { // each login changes token.object
 		return m.shell(fmt.Sprintf("cd %q; sha256sum */*.object | grep -v token.object", cards.Dir))
 	}
 	before := files()
-	m.useModule(cards.Module, "old")
 	m.checkDryRun()
 	require.Equal(m, len(m.objects)-len(fixedKeys), m.mustMoveAllBut().Changed)
 	require.Equal(m, before, files(), "the objects of the source")
@@ -291,6 +299,7 @@ type moveResult struct {
 	Changed, Unchanged int
 	Way                string
 	Left               []struct{ Name, Reason, Advice string }
+	Objects            []struct{ Name, Proof string }
 }
 
 func (m *migration) migrate(flags ...string) *exec.Cmd {
