@@ -186,6 +186,7 @@ func readersOfClients(t *testing.T) []fileReader {
 		{name: "--bulk", clean: `{"name":"one"}` + "\n" + `{"name":"Schlüssel","payload":"` + material + `"}` + "\n", read: sending("kms import --bulk FILE"),
 			want: material, forms: []variant{unpadded, urlAlphabet}},
 		{name: "old ciphertexts", clean: `{"key":"orders","ciphertext":"AQID","aad":["Größe"]}` + "\n", read: sending("migrate remember FILE"), want: `"AQID","aad":["Größe"]`},
+		{name: "old blobs", clean: strings.Repeat(`{"name":"Größe","blob":"`+material+`"}`+"\n", 2), read: f.reading("migrate grep11 --dry-run FILE"), want: `has the name "Größe" too`},
 		{name: "--pin-file", clean: "123456\n", read: sending("pkcs11 token create web --pin-file FILE"), want: `"123456"`},
 		{name: "the access key of a keystore", clean: "AKIAEXAMPLE\nthe/secret+1\n", read: sending(keystore + "aws --region eu-west-2 --credentials-file FILE"),
 			want: `"AKIAEXAMPLE","aws_secret_access_key":"the/secret+1"`, forms: accessKeyForms},

@@ -36,7 +36,7 @@ func blobsCommand(s command.Streams) *urfave.Command {
 		ArgsUsage: "FILE",
 		Description: "This writes a new blob for each extractable key and each public key, with the same uses, and lists the rest. " +
 			"Keys travel wrapped, and each is proved before it is written. The old blobs go on working in the old service. " +
-			"You can stop the command and run it again: it adds to its file. Here you need the role KeyOperator.\n\n" +
+			"You can stop the command and run it again: it adds to its file. You need the role Writer in the hosted service, and KeyOperator here.\n\n" +
 			"FILE, or standard input for -, has one key on each line, and at most 100,000. " +
 			"blob is a key of version 1 in base64, and key_blob a KeyBlob message of version 2:\n" +
 			`   {"name": "orders", "blob": "AAAAAAAA…", "type": "aes"}` + "\n" + `   {"name": "signer", "key_blob": "ChBk3f0a…"}` + "\n\n" +
@@ -180,7 +180,7 @@ func (g *oldGREP11) explain(err error) error {
 		g.hasServed.Store(true)
 		return nil
 	case code == codes.Unauthenticated, code == codes.PermissionDenied:
-		return ck.CKR_IBM_GREP11_NOT_AUTHENTICATED.With("%s. Check the id of the instance, and the roles of the API key", text)
+		return ck.CKR_IBM_GREP11_NOT_AUTHENTICATED.With("%s. Check the id of the instance, and that the API key has the role Writer (in a Tumbler: KeyOperator)", text)
 	case code == codes.ResourceExhausted, isLost && g.hasServed.Load(), detail.GetRetry():
 		return fmt.Errorf("%w: %s", keymove.ErrBusy, text)
 	case detail.GetCode() != 0:

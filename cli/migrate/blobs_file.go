@@ -137,7 +137,7 @@ func (n *newBlobs) resume(old blobList, dryRun bool) error {
 	}
 	const start = `{"name":"`
 	last := text[bytes.LastIndexByte(text, '\n')+1:]
-	if strings.HasPrefix(start, string(last[:min(len(last), len(start))])) && !bytes.HasSuffix(bytes.TrimSpace(last), []byte("}")) {
+	if strings.HasPrefix(start, string(last[:min(len(last), len(start))])) && !json.Valid(last) {
 		text, last = text[:len(text)-len(last)], nil
 	}
 	list, err := blobsIn(bytes.NewReader(text), path)

@@ -23,6 +23,7 @@ var outsideBlobs = []ck.Attribute{
 // DescribeBlob reads the attributes of a blob of the source. They replace those that o has.
 func (s *Side) DescribeBlob(ctx context.Context, o *Object) error {
 	given := *o
+	delete(given.Attributes, ck.CKA_SENSITIVE) // only the source itself can say that a key may be read
 	for _, blob := range given.Blob.KeyBlobs { // after a rotation of the master key only one may open
 		*o = Object{Attributes: given.Attributes, Blob: proto.CloneOf(given.Blob)}
 		o.Blob.KeyBlobs = [][]byte{blob}
@@ -101,7 +102,10 @@ func publicKeyIn(blob []byte) (_ ck.Template, isBare bool) {
 func (s *Side) EarlierBlob(ctx context.Context, blob *wire.KeyBlob) (Earlier, error) {
 	o := Object{Blob: blob}
 	got, err := s.call(ctx, call{function: readAttributes, key: o})
-	if isRefusal(err) || errors.Is(err, ck.CKR_IBM_WKID_MISMATCH) {
+	if errors.Is(err, ck.CKR_IBM_WKID_MISMATCH) {
+		return Earlier{}, errors.New("the blobs in the new file are under another master key than this cluster's, as after some rotations: name another file with --out")
+	}
+	if isRefusal(err) {
 		return Earlier{conflict: obstacle("different", "Its blob in the new file does not open (%v). Delete that line, and run the command again.", err)}, nil
 	}
 	o.Attributes = got.object.Attributes

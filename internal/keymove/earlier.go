@@ -3,6 +3,7 @@ package keymove
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 
 	ck "tumbler/cryptoki"
@@ -27,21 +28,46 @@ func (o Object) fingerprint() string {
 	return string(o.publicHalf().Only(ck.CKA_VALUE).With(o.Attributes.Only(ck.CKA_PUBLIC_KEY_INFO)).Encode())
 }
 
-// has reports whether one of the objects is the same as the probe.
-func (e Earlier) has(ctx context.Context, probe party) (bool, error) {
+// has reports whether one of the objects is the same as the probe of this original.
+func (e Earlier) has(ctx context.Context, original Object, probe party) (bool, error) {
 	for _, o := range slices.Concat(e.byFingerprint[probe.key.fingerprint()], e.byFingerprint[""]) {
-		if o.Attributes.Class() != probe.key.Attributes.Class() {
+		if o.Attributes.Class() != probe.key.Attributes.Class() || !o.is(ck.CKO_SECRET_KEY) && o.fingerprint() != probe.key.fingerprint() {
 			continue
 		}
-		if !o.is(ck.CKO_SECRET_KEY) {
-			return o.fingerprint() == probe.key.fingerprint(), nil
+		if o.is(ck.CKO_SECRET_KEY) {
+			if _, err := prove(ctx, party{probe.Side, o}, probe); errors.Is(err, errProofFailed) {
+				continue
+			} else if err != nil {
+				return false, err
+			}
 		}
-		_, err := prove(ctx, party{probe.Side, o}, probe)
-		if _, differs := errors.AsType[*Obstacle](err); !differs {
-			return err == nil, err
+		if !o.limits().Matches(original.limits()) {
+			return false, errWider
 		}
+		return true, nil
 	}
 	return false, nil
+}
+
+// limits returns the attributes that restrict a secret or private key, and only those.
+func (o Object) limits() ck.Template {
+	if !o.isHidden() {
+		return nil
+	}
+	t := o.copyTemplate()
+	limits := t.Only(ck.Uses...)
+	maps.DeleteFunc(limits, func(use ck.Attribute, _ []byte) bool { return t.Is(use) })
+	for a, isSet := range map[ck.Attribute]bool{
+		ck.CKA_SENSITIVE: !t.IsFalse(ck.CKA_SENSITIVE), ck.CKA_PRIVATE: o.Blob == nil && !t.IsFalse(ck.CKA_PRIVATE), ck.CKA_ALWAYS_AUTHENTICATE: t.Is(ck.CKA_ALWAYS_AUTHENTICATE),
+	} {
+		if isSet {
+			limits[a] = yes
+		}
+	}
+	if allowed := t[ck.CKA_ALLOWED_MECHANISMS]; len(allowed) > 0 {
+		limits[ck.CKA_ALLOWED_MECHANISMS] = allowed
+	}
+	return limits
 }
 
 // A name is what programs find an object by.
@@ -65,7 +91,7 @@ func Match(source, target []Object) []Earlier {
 	fullName := func(o Object) name {
 		n := o.name()
 		if namesakes[n] > 1 {
-			n.uses = string(o.copyTemplate().Only(ck.Uses...).Encode())
+			n.uses = string(o.copyTemplate().Only(ck.Uses...).With(o.limits()).Encode())
 		}
 		return n
 	}
@@ -91,4 +117,7 @@ func Match(source, target []Object) []Earlier {
 	return all
 }
 
-var errNameTaken = obstacle("different", "Another object of this class has the label or the id here. Rename that one, or move into an empty token.")
+var (
+	errWider     = obstacle("wider", "The key is here already, but allows more than its original. Restrict or destroy the copy, and run the command again.")
+	errNameTaken = obstacle("different", "Another object of this class has the label or the id here. Rename that one, or move into an empty token.")
+)

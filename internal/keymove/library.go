@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	p11 "github.com/miekg/pkcs11"
 
@@ -24,6 +25,11 @@ type library struct {
 	slot     uint
 	pin      string
 	sessions chan p11.SessionHandle
+
+	// A key with CKA_ALWAYS_AUTHENTICATE may have a PIN of its own, whose attempts the token
+	// counts.
+	keyPIN        sync.Mutex
+	keyPINRefused error
 }
 
 // OpenSource logs in to a token of the PKCS #11 library at path. label may be "" if the library has
@@ -162,20 +168,13 @@ func (l *library) do(_ context.Context, c call) (a answer, err error) {
 	m, key := []*p11.Mechanism{p11.NewMechanism(uint(c.mechanism.Type), parameter)}, p11.ObjectHandle(c.key.handle)
 	var made p11.ObjectHandle
 	err = l.inSession(func(s p11.SessionHandle) (err error) {
-		finish := func(err error, run func(p11.SessionHandle, []byte) ([]byte, error)) error {
-			if err == nil && c.key.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE) {
-				err = l.Login(s, p11.CKU_CONTEXT_SPECIFIC, l.pin)
-			}
-			if err == nil {
-				a.data, err = run(s, c.data)
-			}
-			return err
-		}
 		switch c.function {
 		case readAttributes:
 			var got []*p11.Attribute
 			got, err = l.GetAttributeValue(s, key, native(c.template))
 			a.object.Attributes = portable(got)
+		case ping:
+			_, err = l.GenerateRandom(s, 8)
 		case create:
 			made, err = l.CreateObject(s, native(c.template))
 		case ck.Generate:
@@ -187,11 +186,11 @@ func (l *library) do(_ context.Context, c call) (a answer, err error) {
 		case ck.Wrap:
 			a.data, err = l.WrapKey(s, m, key, p11.ObjectHandle(c.subject.handle))
 		case ck.Encrypt:
-			err = finish(l.EncryptInit(s, m, key), l.Encrypt)
+			a.data, err = l.operate(s, c, func() error { return l.EncryptInit(s, m, key) }, l.Encrypt)
 		case ck.Decrypt:
-			err = finish(l.DecryptInit(s, m, key), l.Decrypt)
+			a.data, err = l.operate(s, c, func() error { return l.DecryptInit(s, m, key) }, l.Decrypt)
 		case ck.Sign:
-			err = finish(l.SignInit(s, m, key), l.Sign)
+			a.data, err = l.operate(s, c, func() error { return l.SignInit(s, m, key) }, l.Sign)
 		case ck.Verify:
 			if err = l.VerifyInit(s, m, key); err == nil {
 				err = l.Verify(s, c.data, c.signature)
@@ -203,6 +202,29 @@ func (l *library) do(_ context.Context, c call) (a answer, err error) {
 	})
 	a.object.handle = uint64(made)
 	return a, err
+}
+
+// operate begins and finishes an operation, with the PIN in between if the key demands that.
+func (l *library) operate(s p11.SessionHandle, c call, begin func() error, finish func(p11.SessionHandle, []byte) ([]byte, error)) ([]byte, error) {
+	needsPIN := c.key.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
+	if needsPIN {
+		l.keyPIN.Lock()
+		defer l.keyPIN.Unlock()
+		if l.keyPINRefused != nil {
+			return nil, l.keyPINRefused
+		}
+	}
+	if err := begin(); err != nil {
+		return nil, err
+	}
+	if needsPIN {
+		if err := l.Login(s, p11.CKU_CONTEXT_SPECIFIC, l.pin); err != nil {
+			_, _ = finish(s, c.data) // that ends the operation
+			l.keyPINRefused = ck.CKR_FUNCTION_REJECTED.With("a key with CKA_ALWAYS_AUTHENTICATE has refused the user's PIN (%v), and each run uses up one attempt", withCode(err))
+			return nil, l.keyPINRefused
+		}
+	}
+	return finish(s, c.data)
 }
 
 // parameterOf returns a mechanism's parameter in a form that the library takes.

@@ -49,6 +49,8 @@ func (m *Mover) Move(ctx context.Context, o Object, earlier Earlier) (done Moved
 		return done, Object{Attributes: o.Attributes.With(ck.Template{ck.CKA_EXTRACTABLE: no})}.Obstacle()
 	case errors.Is(err, ck.CKR_WRAPPED_KEY_INVALID):
 		return done, obstacle("refused-here", "The wrapped key has arrived damaged, or has a type, curve or size that Tumbler lacks. If the next run says the same, replace the key.")
+	case r.byTarget && errors.Is(err, ck.CKR_DEVICE_MEMORY):
+		return done, obstacle("refused-here", "Refused by %v.", err)
 	case r.byTarget:
 		return done, obstacle("refused-here", "Refused by %v. `tumbler kms mechanisms show` says what the policy allows.", err)
 	default:
@@ -58,7 +60,11 @@ func (m *Mover) Move(ctx context.Context, o Object, earlier Earlier) (done Moved
 
 // waysFor returns the ways that can take a key.
 func (m *Mover) waysFor(o Object) []way {
-	return slices.DeleteFunc(slices.Clone(m.ways), func(w way) bool { return w.isRSA() && o.is(ck.CKO_PRIVATE_KEY) })
+	ways := slices.DeleteFunc(slices.Clone(m.ways), func(w way) bool { return w.isRSA() && o.is(ck.CKO_PRIVATE_KEY) })
+	if t := o.Attributes; o.is(ck.CKO_SECRET_KEY) && t.KeyType() != ck.CKK_AES && t.Number(ck.CKA_VALUE_LEN) == 0 {
+		slices.Reverse(ways) // nothing would notice the zeros that some tokens add for AES key wrap
+	}
+	return ways
 }
 
 func (m *Mover) obstacle(o Object) *Obstacle {
@@ -83,7 +89,7 @@ func (m *Mover) move(ctx context.Context, o Object, earlier Earlier) (done Moved
 			return done, err
 		}
 	}
-	if done.WasHere, err = earlier.has(ctx, party{m.To, probe}); done.WasHere || err != nil {
+	if done.WasHere, err = earlier.has(ctx, o, party{m.To, probe}); done.WasHere || err != nil {
 		return done, err
 	}
 	if earlier.conflict != nil {

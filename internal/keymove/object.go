@@ -3,6 +3,7 @@ package keymove
 import (
 	"context"
 	"encoding/asn1"
+	"errors"
 	"fmt"
 	"math/big"
 	"slices"
@@ -212,6 +213,12 @@ func (o Object) Notes() []string {
 	if o.is(ck.CKO_PRIVATE_KEY) && mechanism.CurveName(t[ck.CKA_EC_PARAMS]) == "secp256k1" {
 		notes = append(notes, "The copy has ECDSA and ECDH, but no BIP32, SLIP10 or Schnorr signatures")
 	}
+	if o.is(ck.CKO_PRIVATE_KEY) && t.KeyType() == ck.CKK_EC && !t.Has(ck.CKA_EC_PARAMS) {
+		notes = append(notes, "The source does not tell the curve. Tumbler lacks some curves, and BIP32, SLIP10 and Schnorr signatures")
+	}
+	if o.isHidden() && t.IsFalse(ck.CKA_SENSITIVE) {
+		notes = append(notes, "The key is not sensitive, so its users can read it here")
+	}
 	if o.is(ck.CKO_SECRET_KEY) && t.Is(ck.CKA_DERIVE) {
 		notes = append(notes, "The copy cannot derive keys, as a seed of BIP32 or SLIP10 must")
 	}
@@ -228,8 +235,10 @@ var ep11Curves = strings.NewReplacer(
 // meansMissing has the codes with which sides answer for an attribute that they do not have.
 var meansMissing = []ck.Code{
 	ck.CKR_ATTRIBUTE_TYPE_INVALID, ck.CKR_ATTRIBUTE_SENSITIVE, ck.CKR_ATTRIBUTE_VALUE_INVALID, ck.CKR_TEMPLATE_INCONSISTENT, ck.CKR_ARGUMENTS_BAD,
-	ck.CKR_FUNCTION_NOT_SUPPORTED, ck.CKR_IBM_GREP11_CANNOT_UNMARSHAL,
+	ck.CKR_FUNCTION_NOT_SUPPORTED, ck.CKR_IBM_GREP11_CANNOT_UNMARSHAL, cannotMarshal, ck.CKR_BUFFER_TOO_SMALL,
 }
+
+const cannotMarshal = ck.CKR_IBM_GREP11_CANNOT_UNMARSHAL + 1
 
 // read adds those of these attributes that the object has. It notes a refusal in the object.
 // One missing attribute fails a whole call, so those that were ever missing get calls of their own.
@@ -258,6 +267,9 @@ func (s *Side) read(ctx context.Context, o *Object, wanted ...ck.Attribute) erro
 			o.Unreadable = err
 		case len(asked) == 1:
 			s.lacked.Store(key(asked[0]), true)
+			if asked[0].Kind() == ck.KindTemplate && !errors.Is(err, ck.CKR_ATTRIBUTE_TYPE_INVALID) { // the key may have one
+				found[asked[0]] = unreadTemplate
+			}
 		default:
 			for _, a := range asked {
 				calls = append(calls, ck.Template{a: nil})

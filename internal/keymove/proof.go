@@ -25,7 +25,10 @@ func (p party) run(ctx context.Context, f ck.Function, m ck.Mechanism, data []by
 	return a.data, err
 }
 
-var errMismatch = refusal{error: errors.New("the results differ")}
+var (
+	errMismatch    = refusal{error: errors.New("the results differ")}
+	errProofFailed = obstacle("proof-failed", "The key that has arrived is not the original, and was not kept. Check the connection to the source, and run the command again.")
+)
 
 // A test returns nil only if both parties have the same key. The holder needs only one use.
 type test func(ctx context.Context, holder, probe party, m ck.Mechanism) error
@@ -69,13 +72,15 @@ func prove(ctx context.Context, holder, probe party) (string, error) {
 			if !isRefusal(err) {
 				return t.use.String() + " with " + mechanism.Name(m.Type), err
 			}
-			first = cmp.Or(first, err)
+			if first = cmp.Or(first, err); probe.key.is(ck.CKO_SECRET_KEY) && errors.Is(err, ck.CKR_SIGNATURE_INVALID) {
+				return "", errProofFailed // an HMAC with longer blocks would accept a key that has gained zeros
+			}
 			hasMismatch = hasMismatch || errors.Is(err, errMismatch) || errors.Is(err, ck.CKR_SIGNATURE_INVALID) || errors.Is(err, ck.CKR_ENCRYPTED_DATA_INVALID)
 		}
 	}
 	switch theirs := holder.key.Attributes[ck.CKA_CHECK_VALUE]; {
 	case hasMismatch:
-		return "", obstacle("proof-failed", "The key that has arrived is not the original, and was not kept. Check the connection to the source, and run the command again.")
+		return "", errProofFailed
 	case first != nil:
 		return "", obstacle("no-proof", "The key was not kept, since each proof was refused, the first by %v. If the next run says the same, replace the key.", first)
 	case len(theirs) > 0 && bytes.Equal(theirs, probe.key.Attributes[ck.CKA_CHECK_VALUE]):

@@ -78,6 +78,9 @@ func (s *service) do(ctx context.Context, c call) (answer, error) {
 	switch c.function {
 	case readAttributes:
 		return s.attributes(ctx, c)
+	case ping:
+		_, err := ask[wire.GenerateRandomResponse](ctx, s, "GenerateRandom", &wire.GenerateRandomRequest{Len: 8})
+		return answer{}, err
 	case create:
 		return s.create(ctx, c.template, c.key)
 	case ck.Generate:
@@ -136,9 +139,10 @@ var inPublishedBlobs = append([]ck.Attribute{
 // may return that value if it knows no better.
 func (s *service) attributes(ctx context.Context, c call) (answer, error) {
 	const unavailable = ^uint64(0) // CK_UNAVAILABLE_INFORMATION
+	const room = 16                // bytes, for a check value or the name of a curve
 	asked := ck.Template{}
 	for a := range c.template {
-		asked[a] = map[ck.Kind][]byte{ck.KindBool: no, ck.KindNumber: ck.Number(unavailable)}[a.Kind()]
+		asked[a] = map[ck.Kind][]byte{ck.KindBool: no, ck.KindNumber: ck.Number(unavailable), ck.KindBytes: make([]byte, room)}[a.Kind()]
 	}
 	if !s.isTumbler {
 		if asked = asked.Only(inPublishedBlobs...); len(asked) == 0 {
@@ -148,7 +152,7 @@ func (s *service) attributes(ctx context.Context, c call) (answer, error) {
 	out, err := ask[wire.GetAttributeValueResponse](ctx, s, "GetAttributeValue", &wire.GetAttributeValueRequest{Object: c.key.Bytes(), Attributes: wire.AttributesOf(asked)})
 	got := wire.TemplateOf(out.Attributes)
 	for a, value := range got {
-		if len(value) == 0 || a.Kind() == ck.KindNumber && (len(value) != ck.NumberSize || got.Number(a) == unavailable) {
+		if len(value) == 0 || a.Kind() == ck.KindBytes && !s.isTumbler && len(value) == room || a.Kind() == ck.KindNumber && (len(value) != ck.NumberSize || got.Number(a) == unavailable) {
 			delete(got, a)
 		}
 	}

@@ -16,7 +16,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	ck "tumbler/cryptoki"
@@ -37,6 +36,7 @@ type device interface {
 const (
 	create         ck.Function = 1 // an object from its template
 	readAttributes ck.Function = 2 // those that the template names
+	ping           ck.Function = 3 // asks for random bytes, which a library cannot have in its memory
 )
 
 // A call is one function of PKCS #11 with its arguments.
@@ -64,7 +64,6 @@ type Side struct {
 	device
 	isTarget bool
 	offered  []uint64 // mechanisms
-	faults   atomic.Int64
 	lacked   sync.Map // classes and attributes: see read
 }
 
@@ -74,7 +73,6 @@ var ErrBusy = errors.New("busy")
 const (
 	maxWaiting   = 5 * time.Minute  // for a side that is busy
 	maxFaultTime = 10 * time.Second // for a source that answers CKR_DEVICE_ERROR, which may be its rate limit
-	maxFaults    = 2 * AtOnce       // so many such calls in a row mean that the source is down
 )
 
 // A refusal is an error that says nothing about other calls. Any other error ends the move.
@@ -117,7 +115,6 @@ func (s *Side) patiently(ctx context.Context, attempt func() error) error {
 		code, hasCode := errors.AsType[ck.Code](err)
 		switch waited := time.Since(began); {
 		case err == nil:
-			s.faults.Store(0)
 			return nil
 		case errors.Is(err, ErrBusy), code == ck.CKR_IBM_READONLY:
 			if waited > maxWaiting {
@@ -126,7 +123,7 @@ func (s *Side) patiently(ctx context.Context, attempt func() error) error {
 		case !hasCode, slices.Contains(endsAnySide, code), s.isTarget && slices.Contains(endsTheTarget, code):
 			return s.named(err)
 		case code == ck.CKR_DEVICE_ERROR && waited < maxFaultTime:
-		case code == ck.CKR_DEVICE_ERROR && s.faults.Add(1) >= maxFaults:
+		case code == ck.CKR_DEVICE_ERROR && s.isDown(ctx):
 			return s.named(err)
 		default:
 			return refusal{s.named(err), s.isTarget}
@@ -140,6 +137,12 @@ func (s *Side) patiently(ctx context.Context, attempt func() error) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// isDown tells a fault of the side from one of a single object.
+func (s *Side) isDown(ctx context.Context) bool {
+	_, err := s.do(ctx, call{function: ping})
+	return errors.Is(err, ck.CKR_DEVICE_ERROR)
 }
 
 func (s *Side) named(err error) error {

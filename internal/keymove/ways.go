@@ -1,10 +1,12 @@
 package keymove
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"strings"
 
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
@@ -70,7 +72,9 @@ func (s *Side) newAES(ctx context.Context, use ck.Attribute) (Object, error) {
 func (m *Mover) carry(ctx context.Context, w way, key Object, t ck.Template) (Object, call, error) {
 	w.mechanism.Value = random(len(w.mechanism.Value))
 	wrapped, err := m.From.call(ctx, call{function: ck.Wrap, mechanism: w.mechanism, key: w.there, subject: key})
-	if err != nil {
+	if errors.Is(err, ck.CKR_IBM_WKID_MISMATCH) && key.Blob != nil { // the blob has opened before
+		return Object{}, call{}, errors.New("the master key of the source has changed, so rewrap the old blobs there")
+	} else if err != nil {
 		return Object{}, call{}, err
 	}
 	unwrap := call{function: ck.Unwrap, mechanism: w.mechanism, key: w.here, data: wrapped.data, template: t}
@@ -130,14 +134,18 @@ func (m *Mover) sendTransportKey(ctx context.Context, key Object, bits int) (w w
 		return w, sent, err
 	}
 	m.discardLater(m.From, public.object)
-	err = refusal{error: errors.New("the source has no such mechanism")}
+	var refusals []string
 	for _, mech := range rsaMechanisms {
-		if m.From.offers(mech) && isRefusal(err) {
-			w = way{mech, public.object, private.object}
-			sent, _, err = m.carry(ctx, w, key, temporary(ck.CKK_AES, ck.CKA_UNWRAP))
+		if !m.From.offers(mech) {
+			continue
 		}
+		w = way{mech, public.object, private.object}
+		if sent, _, err = m.carry(ctx, w, key, temporary(ck.CKK_AES, ck.CKA_UNWRAP)); !isRefusal(err) {
+			return w, sent, err
+		}
+		refusals = append(refusals, fmt.Sprintf("%s: %v", describe(mech), err))
 	}
-	return w, sent, err
+	return w, sent, refusal{error: errors.New(cmp.Or(strings.Join(refusals, "; "), "the source has no such mechanism"))}
 }
 
 // findWays tries each mechanism of the transport key.

@@ -75,7 +75,7 @@ func checkMoveOfOddKeys(m *migration) {
 	}), ck.CKA_SIGN)
 	o.add("odd-p192", ck.CKO_PRIVATE_KEY, o["www"].With(ck.Template{ck.CKA_EC_PARAMS: must(asn1.Marshal(asn1.ObjectIdentifier{1, 2, 840, 10045, 3, 1, 1}))}))
 	o["odd-data"] = ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_LABEL: []byte("odd-data"), ck.CKA_TOKEN: ck.Bool(true)}
-	m.objects, proofs["odd-pss"] = o, "sign with CKM_SHA384_RSA_PKCS_PSS"
+	m.objects, proofs["odd-pss"] = o.without("odd-ed-sign"), "sign with CKM_SHA384_RSA_PKCS_PSS" // SoftHSM 2.6 cannot wrap that key
 	cards := m.useSoftHSM()
 	m.mustProve(proofs, map[string]string{"odd-trusted": "trusted-only", "odd-p192": "unsupported", "odd-data": "unsupported"},
 		"--from-module", cards.Module, "--from-pin-file", "pin.txt")

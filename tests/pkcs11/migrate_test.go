@@ -378,6 +378,7 @@ func (m *migration) killWhenHeld() {
 		}
 	}
 	require.EqualError(m, cmp.Or(command.Process.Kill(), <-ended), "signal: killed")
+	must(m.target.KMS().CreateAPIKey(m.Context(), client.CreateAPIKeyRequest{Name: m.newLabel(), Grants: []client.Grant{{Role: "Reader"}}})) // after its last writes
 }
 
 func (m *migration) mustHaveSentNoKey() {
