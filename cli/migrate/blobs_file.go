@@ -136,8 +136,9 @@ func (n *newBlobs) resume(old blobList, dryRun bool) error {
 		return err
 	}
 	const start = `{"name":"`
+	text = bytes.TrimRight(text, "\x00") // a power cut can leave zeros
 	last := text[bytes.LastIndexByte(text, '\n')+1:]
-	if strings.HasPrefix(start, string(last[:min(len(last), len(start))])) && !json.Valid(last) {
+	if strings.HasPrefix(start, string(last[:min(len(last), len(start))])) && errors.Is(json.NewDecoder(bytes.NewReader(last)).Decode(new(any)), io.ErrUnexpectedEOF) {
 		text, last = text[:len(text)-len(last)], nil
 	}
 	list, err := blobsIn(bytes.NewReader(text), path)
@@ -154,12 +155,11 @@ func (n *newBlobs) resume(old blobList, dryRun bool) error {
 		}
 		n.earlier[o.name] = o.Blob
 	}
-	switch {
-	case dryRun:
-	case len(last) > 0:
+	if dryRun {
+		return nil
+	}
+	if err = n.file.Truncate(int64(len(text))); err == nil && len(last) > 0 {
 		_, err = n.file.WriteString("\n")
-	default:
-		err = n.file.Truncate(int64(len(text)))
 	}
 	return err
 }

@@ -27,11 +27,11 @@ func TestTheNewFileGoesOnAfterEveryCutAndReplacesNoOtherFile(t *testing.T) {
 		return string(text), err
 	}
 	for cut := range len(second) + 1 {
-		got, err := reopen(first + second[:cut])
+		got, err := reopen(first + second[:cut] + strings.Repeat("\x00", cut%3))
 		require.NoError(t, err, cut)
 		require.Equal(t, map[bool]string{false: first, true: first + second}[cut >= len(second)-1], got, cut)
 	}
-	for _, other := range []string{oldLines, "an API key", `{"name":"c","blob":"AQID"}`, `{"name":"a package", "version": 1}`} {
+	for _, other := range []string{oldLines, "an API key", `{"name":"c","blob":"AQID"}`, `{"name":"a package", "version": 1}`, `{"name":"mine"} notes`} {
 		got, err := reopen(other)
 		require.Error(t, err, other)
 		require.Equal(t, other, got)

@@ -27,6 +27,15 @@ type oldObject struct {
 	keymove.Object
 	id, name string
 	earlier  keymove.Earlier
+
+	lacksPrivateKey bool
+}
+
+func (o oldObject) notes() []string {
+	if o.lacksPrivateKey {
+		return append(o.Notes(), "The private key cannot move, so the copy only checks old signatures. Give the new pair another label and id")
+	}
+	return o.Notes()
 }
 
 // objectsResult is the result of both commands.
@@ -108,13 +117,14 @@ func moveAll(ctx context.Context, i *command.Invocation, m *keymove.Mover, all [
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			if r.Objects = append(r.Objects, movedObject{o.Kind(), o.id, o.name, done.WasHere, done.Proof, o.Notes()}); done.WasHere || m.DryRun {
+			if r.Objects = append(r.Objects, movedObject{o.Kind(), o.id, o.name, done.WasHere, done.Proof, o.notes()}); done.WasHere || m.DryRun {
 				return nil
 			}
 			return keep(o, done.Copy)
 		}}
 	}
 	defer m.Close()
+	i.Infof("%s %s.", map[bool]string{false: "Copying", true: "Checking"}[m.DryRun], command.Plural(len(all), "object"))
 	if err := r.Run(ctx, i, keymove.AtOnce, jobs); err != nil {
 		return nil, fmt.Errorf("%w. To go on, run the command again", err)
 	}
@@ -148,13 +158,13 @@ func (r *objectsResult) print(i *command.Invocation, next string) error {
 		}
 	}
 	if r.Way != "" {
-		lines = append(lines, "Keys are wrapped with "+r.Way+".")
+		lines = append(lines, "Keys are wrapped with "+r.Way+".", "The transport key is destroyed.")
 	}
 	for _, note := range slices.Sorted(maps.Keys(notes)) {
 		lines = append(lines, note+": "+someOf(notes[note]))
 	}
 	if !r.DryRun && len(r.Objects) > 0 {
-		lines = append(lines, "The transport key is destroyed. "+next)
+		lines = append(lines, next)
 	}
 	return r.Print(i, r, lines...)
 }
@@ -169,18 +179,20 @@ func planTokens(ctx context.Context, i *command.Invocation) (assets []asset, gap
 	if err := cmp.Or(i.CheckRequires("from-token", "from-module"), i.CheckRequires("from-pin-file", "from-module"), i.CheckRequires("from-grep11", "blobs")); err != nil {
 		return nil, nil, err
 	}
-	add := func(what, where, verb string, all []oldObject, err error) {
+	add := func(what, where, program string, all []oldObject, err error) {
 		if err != nil {
 			gaps = append(gaps, gap{what, err.Error()})
 			return
 		}
 		for _, o := range all {
-			a := asset{Kind: o.Kind(), ID: o.id, Name: o.name, Where: where, Fate: movesWhole, Advice: "`tumbler migrate " + verb + "` copies it.", Detail: strings.Join(o.Notes(), ". ")}
+			a := asset{Kind: o.Kind(), ID: o.id, Name: o.name, Where: where, Fate: movesWhole, Advice: "`" + program + "` copies them.", Detail: strings.Join(o.notes(), ". ")}
 			if why := o.Obstacle(); o.Unreadable != nil {
 				gaps = append(gaps, gap{fmt.Sprintf("%s %q in %s", a.Kind, a.Name, where), why.Advice})
 				continue
 			} else if why != nil {
 				a.Fate, a.Advice, a.Detail = mustReplace, why.Advice, ""
+			} else if why := o.TemplateObstacle(); why != nil {
+				a.Fate, a.Advice = staysBehind, why.Advice
 			}
 			assets = append(assets, a)
 		}
@@ -193,7 +205,7 @@ func planTokens(ctx context.Context, i *command.Invocation) (assets []asset, gap
 	} else {
 		defer token.Close()
 		all, err := readToken(ctx, i, token)
-		add(tokens, strings.TrimSpace("token "+i.String("from-token", "")), "pkcs11", all, err)
+		add(tokens, strings.TrimSpace("the token "+i.String("from-token", "")), "tumbler-cards migrate pkcs11", all, err)
 		gaps = append(gaps, gap{"other " + tokens, "A plan has one token. Make a plan for each other token, and each other configuration of the library."})
 	}
 	if path := i.String("blobs", ""); path == "" {
@@ -205,7 +217,7 @@ func planTokens(ctx context.Context, i *command.Invocation) (assets []asset, gap
 		if err == nil {
 			err = describeAll(ctx, i, list.objects, func(ctx context.Context, o *oldObject) error { return source.DescribeBlob(ctx, &o.Object) })
 		}
-		add(blobs, command.InputName(path), "grep11", list.objects, err)
+		add(blobs, command.InputName(path), "tumbler migrate grep11", list.objects, err)
 	}
 	if ctx.Err() != nil {
 		return nil, nil, command.ErrInterrupted

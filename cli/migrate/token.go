@@ -1,6 +1,7 @@
 package migrate
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -63,7 +64,13 @@ func readPIN(i *command.Invocation, of, flag, env string) (string, error) {
 }
 
 func openSourceToken(ctx context.Context, i *command.Invocation) (*keymove.Token, error) {
-	pin := func() (string, error) { return readPIN(i, "the old token", "from-pin-file", envFromPIN) }
+	pin := func(isRequired bool) (string, error) {
+		if !isRequired && !i.Has("from-pin-file") && i.SecretEnv(envFromPIN) == "" {
+			command.PrintWarning(i.Streams.Err, "the old token asks for no PIN. If it has one, give --from-pin-file, or its private objects stay hidden.")
+			return "", nil
+		}
+		return readPIN(i, "the old token", "from-pin-file", envFromPIN)
+	}
 	return keymove.OpenSource(ctx, i.String("from-module", ""), i.String("from-token", ""), pin, announceOnce(i))
 }
 
@@ -87,6 +94,15 @@ func readToken(ctx context.Context, i *command.Invocation, token *keymove.Token)
 		o.id, o.name = hex.EncodeToString(o.Attributes[ck.CKA_ID]), string(o.Attributes[ck.CKA_LABEL])
 		return err
 	})
+	stays := map[string]bool{} // an id, or else a label, joins a pair and its certificate
+	for _, o := range all {
+		if pair := cmp.Or(o.id, o.name); pair != "" && o.Attributes.Class() == ck.CKO_PRIVATE_KEY && o.Obstacle() != nil {
+			stays[pair] = true
+		}
+	}
+	for n, o := range all {
+		all[n].lacksPrivateKey = stays[cmp.Or(o.id, o.name)] && !o.Attributes.IsSecret(ck.CKA_VALUE)
+	}
 	return slices.DeleteFunc(all, oldObject.IsPartOfToken), err
 }
 

@@ -106,7 +106,7 @@ func (s *Side) EarlierBlob(ctx context.Context, blob *wire.KeyBlob) (Earlier, er
 		return Earlier{}, errors.New("the blobs in the new file are under another master key than this cluster's, as after some rotations: name another file with --out")
 	}
 	if isRefusal(err) {
-		return Earlier{conflict: obstacle("different", "Its blob in the new file does not open (%v). Delete that line, and run the command again.", err)}, nil
+		return Earlier{conflict: obstacle("different", "Its blob in the new file does not open (%v). Delete the line with this name there, and run the command again.", err)}, nil
 	}
 	o.Attributes = got.object.Attributes
 	return Earlier{

@@ -153,6 +153,27 @@ func TestOneFaultyKeyStopsNoOtherButADeadSourceDoes(t *testing.T) {
 	})
 }
 
+// quirky answers for attributes as NSS and SoftHSM do.
+type quirky struct{ *memory }
+
+func (quirky) do(_ context.Context, c call) (answer, error) {
+	if c.template.Has(ck.CKA_END_DATE) {
+		return answer{}, ck.CKR_GENERAL_ERROR
+	}
+	t := temporary(ck.CKK_AES).With(ck.Template{ck.CKA_EXTRACTABLE: yes, ck.CKA_SENSITIVE: ck.Bool(len(c.template) == 1)})
+	return answer{object: Object{Attributes: t}}, nil
+}
+
+func TestQuirksOfTokensNeitherLoseNorOpenAKey(t *testing.T) {
+	token := &Token{Side: Side{device: quirky{}}}
+	for range 2 { // the second time it knows what fails
+		var o Object
+		require.NoError(t, token.Describe(t.Context(), &o))
+		require.Nil(t, o.Obstacle())
+		require.True(t, o.copyTemplate().Is(ck.CKA_SENSITIVE))
+	}
+}
+
 func FuzzPublicKeyIn(f *testing.F) {
 	info, _ := x509.MarshalPKIXPublicKey(make(ed25519.PublicKey, ed25519.PublicKeySize))
 	f.Add(info)

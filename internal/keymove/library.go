@@ -34,7 +34,7 @@ type library struct {
 
 // OpenSource logs in to a token of the PKCS #11 library at path. label may be "" if the library has
 // one token. It tries the PIN only once, since a token counts wrong ones.
-func OpenSource(ctx context.Context, path, label string, pin func() (string, error), onWait func(error)) (*Token, error) {
+func OpenSource(ctx context.Context, path, label string, pin func(isRequired bool) (string, error), onWait func(error)) (*Token, error) {
 	l := &library{Ctx: p11.New(path), sessions: make(chan p11.SessionHandle, AtOnce)}
 	if l.Ctx == nil {
 		return nil, fmt.Errorf("%s is missing, or is no PKCS #11 library for this machine", path)
@@ -65,10 +65,10 @@ func (l *library) chooseToken(label string) (flags uint, err error) {
 	labels, found := []string{}, 0
 	for _, slot := range slots {
 		info, err := l.GetTokenInfo(slot)
-		if err != nil || info.Flags&p11.CKF_TOKEN_INITIALIZED == 0 {
+		name, number := strings.TrimRight(info.Label, " \x00"), fmt.Sprint("slot:", slot)
+		if err != nil || info.Flags&p11.CKF_TOKEN_INITIALIZED == 0 && name == "" {
 			continue
 		}
-		name, number := strings.TrimRight(info.Label, " \x00"), fmt.Sprint("slot:", slot)
 		if labels = append(labels, fmt.Sprintf("%q (%s)", name, number)); slices.Contains([]string{"", name, number}, label) {
 			l.slot, flags, found = slot, info.Flags, found+1
 		}
@@ -82,10 +82,11 @@ func (l *library) chooseToken(label string) (flags uint, err error) {
 	return flags, nil
 }
 
-func (l *library) logIn(label string, pin func() (string, error)) error {
+func (l *library) logIn(label string, pin func(isRequired bool) (string, error)) error {
 	flags, err := l.chooseToken(label)
-	if err == nil && flags&p11.CKF_PROTECTED_AUTHENTICATION_PATH == 0 {
-		l.pin, err = pin()
+	isRequired, hasPINPad := flags&p11.CKF_LOGIN_REQUIRED != 0, flags&p11.CKF_PROTECTED_AUTHENTICATION_PATH != 0
+	if err == nil && !hasPINPad {
+		l.pin, err = pin(isRequired)
 	}
 	if err != nil {
 		return err
@@ -97,6 +98,9 @@ func (l *library) logIn(label string, pin func() (string, error)) error {
 		}
 	}
 	if len(l.sessions) > 0 {
+		if !isRequired && !hasPINPad && l.pin == "" {
+			return nil
+		}
 		err = l.inSession(func(s p11.SessionHandle) error { return l.Login(s, p11.CKU_USER, l.pin) })
 	}
 	if err != nil && !errors.Is(err, ck.CKR_USER_ALREADY_LOGGED_IN) {

@@ -43,16 +43,16 @@ func (m *Mover) Move(ctx context.Context, o Object, earlier Earlier) (done Moved
 		done, err = m.move(ctx, o, earlier)
 	}
 	switch r, ok := errors.AsType[refusal](err); {
+	case !ok && errors.Is(err, ck.CKR_IBM_WKID_MISMATCH):
+		return done, errors.New("a rotation of this cluster's master key has ended the transport key")
 	case !ok:
 		return done, err
 	case errors.Is(err, ck.CKR_KEY_UNEXTRACTABLE):
 		return done, Object{Attributes: o.Attributes.With(ck.Template{ck.CKA_EXTRACTABLE: no})}.Obstacle()
 	case errors.Is(err, ck.CKR_WRAPPED_KEY_INVALID):
 		return done, obstacle("refused-here", "The wrapped key has arrived damaged, or has a type, curve or size that Tumbler lacks. If the next run says the same, replace the key.")
-	case r.byTarget && errors.Is(err, ck.CKR_DEVICE_MEMORY):
+	case r.byTarget: // its errors have advice
 		return done, obstacle("refused-here", "Refused by %v.", err)
-	case r.byTarget:
-		return done, obstacle("refused-here", "Refused by %v. `tumbler kms mechanisms show` says what the policy allows.", err)
 	default:
 		return done, obstacle("refused-there", "Refused by %v. If the next run says the same, look in the source's log, or replace the key.", err)
 	}
@@ -69,8 +69,8 @@ func (m *Mover) waysFor(o Object) []way {
 
 func (m *Mover) obstacle(o Object) *Obstacle {
 	switch {
-	case len(o.unreadTemplates()) > 0 && !m.DropTemplates:
-		return obstacle("template", "A template limits which keys this key wraps or unwraps, and it cannot be copied. --drop-templates copies the key without that limit.")
+	case o.TemplateObstacle() != nil && !m.DropTemplates:
+		return o.TemplateObstacle()
 	case o.isHidden() && len(m.waysFor(o)) == 0:
 		return obstacle("no-way", "The two sides share no mechanism that wraps such a key (%s). If the policy here forbids one, a Manager can add it for the "+
 			"time of the move: see docs/use/moving-tokens.md.", cmp.Or(strings.Join(m.refused, "; "), "the source has neither AES key wrap, GCM nor CBC with padding"))

@@ -80,8 +80,10 @@ func (o Object) isHidden() bool { return o.is(ck.CKO_SECRET_KEY) || o.is(ck.CKO_
 func (o Object) Kind() string {
 	t := o.Attributes
 	class, isKnown := strings.CutPrefix(t.Class().String(), "CKO_")
-	if class = strings.ToLower(strings.ReplaceAll(class, "_", " ")); !isKnown || !t.Has(ck.CKA_CLASS) {
+	if class = strings.ToLower(strings.ReplaceAll(class, "_", " ")); !t.Has(ck.CKA_CLASS) {
 		return "object"
+	} else if !isKnown {
+		return "vendor's object"
 	}
 	if o.is(ck.CKO_DATA) {
 		return "data object"
@@ -162,9 +164,9 @@ func (o Object) unreadTemplates() []ck.Attribute {
 
 // Obstacle returns what keeps the object from moving to any Tumbler, or nil.
 func (o Object) Obstacle() *Obstacle {
-	t, replace := o.Attributes, "Make a new pair here, and replace its certificates and the copies of its public key, while the old one still works."
+	t, replace := o.Attributes, "Make a new pair in Tumbler, and replace its certificates and the copies of its public key, while the old one still works."
 	if !o.is(ck.CKO_PRIVATE_KEY) && !o.is(ck.CKO_PUBLIC_KEY) {
-		replace = "Make a new key here, and encrypt or authenticate the data again, while the old one still works."
+		replace = "Make a new key in Tumbler, and encrypt or authenticate the data again, while the old one still works."
 	}
 	switch {
 	case o.Unreadable != nil:
@@ -181,6 +183,14 @@ func (o Object) Obstacle() *Obstacle {
 		return obstacle("unsupported", "The key is attribute-bound, so only its own service can unwrap it. %s", replace)
 	}
 	return nil
+}
+
+// TemplateObstacle returns nil unless the object moves only with Mover.DropTemplates.
+func (o Object) TemplateObstacle() *Obstacle {
+	if len(o.unreadTemplates()) == 0 {
+		return nil
+	}
+	return obstacle("template", "A template limits which keys this key wraps or unwraps, and it cannot be copied. --drop-templates copies the key without that limit.")
 }
 
 // lacking names the property of a key that Tumbler does not support, or returns "".
@@ -208,7 +218,7 @@ func (o Object) Notes() []string {
 		notes = append(notes, "The copy is not trusted: only the security officer here can trust an object")
 	}
 	if len(o.unreadTemplates()) > 0 {
-		notes = append(notes, "The copy has no CKA_WRAP_TEMPLATE or CKA_UNWRAP_TEMPLATE, which needs --drop-templates")
+		notes = append(notes, "The copy lacks CKA_WRAP_TEMPLATE and CKA_UNWRAP_TEMPLATE")
 	}
 	if o.is(ck.CKO_PRIVATE_KEY) && mechanism.CurveName(t[ck.CKA_EC_PARAMS]) == "secp256k1" {
 		notes = append(notes, "The copy has ECDSA and ECDH, but no BIP32, SLIP10 or Schnorr signatures")
@@ -246,7 +256,7 @@ func (s *Side) read(ctx context.Context, o *Object, wanted ...ck.Attribute) erro
 	key := func(a ck.Attribute) any { return [2]uint64{uint64(o.Attributes.Class()), uint64(a)} }
 	calls := []ck.Template{{}}
 	for _, a := range wanted {
-		if _, isRare := s.lacked.Load(key(a)); isRare {
+		if _, isRare := s.lacked.Load(key(a)); isRare || a == ck.CKA_SENSITIVE { // among others, NSS can deny that a key is sensitive
 			calls = append(calls, ck.Template{a: nil})
 		} else {
 			calls[0][a] = nil
@@ -263,7 +273,8 @@ func (s *Side) read(ctx context.Context, o *Object, wanted ...ck.Attribute) erro
 			found = found.With(got.object.Attributes.Only(asked...))
 		case !isRefusal(err):
 			return err
-		case !slices.Contains(meansMissing, ck.CodeOf(err)):
+		// SoftHSM 2.6 cannot read the dates of a private object. No token enforces them.
+		case !slices.Contains(meansMissing, ck.CodeOf(err)) && !(errors.Is(err, ck.CKR_GENERAL_ERROR) && len(calls[n].Only(ck.CKA_START_DATE, ck.CKA_END_DATE)) > 0):
 			o.Unreadable = err
 		case len(asked) == 1:
 			s.lacked.Store(key(asked[0]), true)
