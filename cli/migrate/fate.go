@@ -21,6 +21,8 @@ type asset struct {
 	// Advice says what to do. It names no single asset, so that a plan can group assets by it.
 	Advice string `json:"advice"`
 	Detail string `json:"detail,omitempty"` // what applies to this asset alone
+
+	rootKeyIDs []string // of a managed key in internal keystores
 }
 
 // A gap is a part of the old service that could not be read.

@@ -165,6 +165,7 @@ func (f *orchestratorFates) addKey(k oldManagedKey, stores map[string]*oldKeysto
 		switch root, isRoot := rootKeyIn(held.ID, rootKeys); {
 		case isRoot && store.Variant == client.VariantInternal:
 			a, f.rootKeys[root.ID], store.KeyRing = a.with(movesByBridge, adviceForRootKey), root, cmp.Or(store.KeyRing, root.keyRing())
+			a.rootKeyIDs = append(a.rootKeyIDs, root.ID)
 			if a.addDetail("root key %s", root.ID); k.State != "active" && root.State == client.KeyActive {
 				a.addDetail(stillEnabled)
 			}

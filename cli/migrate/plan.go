@@ -117,7 +117,29 @@ func showPlan(ctx context.Context, i *command.Invocation) error {
 	return command.Exit(command.ExitFailed)
 }
 
+// mergeManagedKeys lists a key of an internal keystore only as its root key. That has the true
+// fate, since a cloud service may use it.
+func (r *planResult) mergeManagedKeys() {
+	roots := map[string]*asset{}
+	for n, a := range r.Assets {
+		if a.Kind == "root key" {
+			roots[a.ID] = &r.Assets[n]
+		}
+	}
+	for _, a := range r.Assets {
+		for _, id := range a.rootKeyIDs {
+			if root := roots[id]; root != nil {
+				root.Detail = strings.TrimSpace(fmt.Sprintf("%s Managed there as %s (%s). It is no managed key in Tumbler.", root.Detail, a.path(), a.Detail))
+			}
+		}
+	}
+	r.Assets = slices.DeleteFunc(r.Assets, func(a asset) bool {
+		return len(a.rootKeyIDs) > 0 && !slices.ContainsFunc(a.rootKeyIDs, func(id string) bool { return roots[id] == nil })
+	})
+}
+
 func (r *planResult) sortAndCount() {
+	r.mergeManagedKeys()
 	slices.SortStableFunc(r.Assets, func(a, b asset) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Where, b.Where), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})

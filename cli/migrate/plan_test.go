@@ -83,6 +83,17 @@ func TestAPlanNamesEachListThatItCouldNotRead(t *testing.T) {
 	}
 }
 
+func TestAPlanCountsAKeyOfAnInternalKeystoreOnce(t *testing.T) {
+	r := planResult{Assets: []asset{
+		{Kind: "root key", ID: "a", Fate: usedByCloud},
+		{Kind: "managed key", Name: "orders", Where: "shop", Fate: movesByBridge, rootKeyIDs: []string{"a"}},
+		{Kind: "managed key", Name: "newer", Fate: movesByBridge, rootKeyIDs: []string{"not listed"}},
+	}}
+	if r.sortAndCount(); r.Counts[movesByBridge] != 1 || r.Assets[0].Name != "newer" || !strings.Contains(r.Assets[1].Detail, "shop/orders") {
+		t.Errorf("the assets are %+v", r.Assets)
+	}
+}
+
 func TestTextOfTheOldServiceStaysTextInAPlan(t *testing.T) {
 	const odd = "<img>`<img>`\x1b[2J\u202e"
 	r := planResult{Assets: []asset{{Kind: odd, ID: odd + "1", Name: odd, Where: odd, Fate: mustReplace, Advice: odd, Detail: odd}}, Gaps: []gap{{odd, odd}}}

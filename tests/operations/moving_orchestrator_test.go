@@ -137,6 +137,18 @@ func moveVaults(t *testing.T, c *harness.Cluster, flags ...string) (m movedVault
 	return m
 }
 
+func mustPlanTheVaults(t *testing.T, old *oldService, front *hosted.Orchestrator) {
+	old.front.Register("orders", "cloud-object-storage", "bucket:bills")
+	fates, gaps := old.plan(t, "--from-orchestrator", front.URL)
+	require.NotContains(t, gaps, "vaults")
+	require.NotContains(t, fates, "managed key orders")
+	require.Subset(t, fates, map[string]string{
+		"vault shop": "moves-whole", "keystore london": "moves-whole", "template both": "moves-whole",
+		"root key orders": "used-by-cloud-service", "root key invoices": "moves-through-bridge",
+		"keystore azure": "must-be-replaced", "external key invoices": "must-be-replaced",
+	})
+}
+
 func mustLeaveAnotherTeamAlone(t *testing.T, c *harness.Cluster) {
 	runLines(c, "vault create shop", "kms key-ring create shop", "kms key create --name theirs --key-ring shop")
 	m := moveVaults(t, c)
@@ -159,6 +171,7 @@ func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the pub
 	direct := "https://" + old.Node(1).Address()
 	front := hosted.NewOrchestrator(t, old.front)
 	mustServeThePublishedClient(t, front, old.Cluster)
+	mustPlanTheVaults(t, old, front)
 	c.CommandEnv = append(old.front.Environment(), "TUMBLER_FROM_ORCHESTRATOR="+front.URL)
 	mustWrite(t, c.Path("aws.key"), "\ufeffAccess key ID,Secret access key\r\nNEW,secret\r\n")
 	credentials := "--credentials=shop/london=" + c.Path("aws.key")

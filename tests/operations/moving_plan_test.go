@@ -70,6 +70,7 @@ func mustPlan(t *testing.T, old *oldService, ids map[string]string) {
 	halfway(old.front.ExpireTokens)
 	_, gaps := old.plan(t, "--dry-run")
 	require.Contains(t, gaps, "[{KMIP adapters The old service has no such list")
+	require.Regexp(t, "no orchestrator answers.*PKCS #11 tokens.*GREP11 blobs", gaps)
 	require.NoFileExists(t, old.Path("plan.html"))
 
 	old.front.HasKMIP.Store(true)
