@@ -30,6 +30,7 @@ func orchestratorCommand(s command.Streams) *urfave.Command {
 			"   tumbler migrate orchestrator --credentials shop/frankfurt=accessKeys.csv",
 		Flags: oldServiceFlags(append(orchestratorPlanFlags(),
 			command.ListFlag("credentials", "`KEYSTORE=FILE` with the credentials of a keystore, which is VAULT/NAME or its old id"),
+			command.ListFlag("trust-vault", "`ID` of a vault here that may get keystores although it was edited"),
 			command.BoolFlag("share-key-rings", "also use key rings that have other keys here"),
 			command.BoolFlag("no-bridge", "do not switch the bridge on"),
 			command.BoolFlag("dry-run", "list what would be copied and what cannot be, and change nothing"),
@@ -47,6 +48,9 @@ type orchestratorMove struct {
 	here     map[shelf][]client.Entry
 	isLocked map[string]bool   // by the id here, see blueprint.isLocked
 	vaultIDs map[string]string // of the copies, by the old ids
+	// doubts has the vaults here that were edited. Only an administrator of all vaults can create
+	// one, but that of a single vault can give it the name and the mark of a copy later.
+	doubts map[string]error
 	// isForeign has the key rings that are here, but belong to no copied keystore. It is true for
 	// those that have keys, of which none is from the old instance.
 	isForeign map[string]bool
@@ -75,7 +79,7 @@ func migrateOrchestrator(ctx context.Context, i *command.Invocation) (err error)
 		return err
 	}
 	m := &orchestratorMove{
-		orchestratorFates: old.decide(), kms: kms, to: kms.to,
+		orchestratorFates: old.decide(), kms: kms, to: kms.to, doubts: map[string]error{},
 		here: map[shelf][]client.Entry{}, isLocked: map[string]bool{}, vaultIDs: map[string]string{}, isForeign: map[string]bool{},
 		result: orchestratorResult{
 			Result: bulk.Result{Noun: "item"}, From: old.address, DryRun: i.Bool("dry-run"), RootKeys: &kms.result,
@@ -144,8 +148,15 @@ func (m *orchestratorMove) readCluster(ctx context.Context, i *command.Invocatio
 	add := func(s shelf, e client.Entry, isLocked bool) {
 		m.here[s], m.isLocked[e.ID] = append(m.here[s], e), isLocked
 	}
+	trusted := map[string]client.Entry{}
 	for _, v := range vaults {
 		add(shelf{"vault", ""}, v.Entry, v.DualControl)
+		if v.UpdatedAt.Equal(v.CreatedAt) || slices.Contains(i.CommaSeparated("trust-vault", ""), v.ID) {
+			trusted[v.ID] = v.Entry
+		} else {
+			m.doubts[v.ID] = bulk.Reason{Code: "edited-vault", Advice: fmt.Sprintf("The vault %q was edited here, so another team may have marked it as the copy. "+
+				"If its users may have these keystores, give --trust-vault %s.", v.Name, v.ID)}
+		}
 	}
 	for _, t := range templates {
 		add(shelf{"template", t.Vault.ID}, t.Entry, t.State == "archived")
@@ -153,7 +164,9 @@ func (m *orchestratorMove) readCluster(ctx context.Context, i *command.Invocatio
 	isOurs := map[string]bool{client.DefaultKeyRing: true}
 	for _, s := range stores {
 		add(shelf{"keystore", s.Vault.ID}, s.Entry, false)
-		isOriginal := func(b blueprint[client.KeystoreFields]) bool { return strings.HasSuffix(s.Description, copyMark(b.ID)) }
+		isOriginal := func(b blueprint[client.KeystoreFields]) bool {
+			return isCopyOf(s.Entry, b.ID) && isCopyOf(trusted[s.Vault.ID], b.vault) && s.KeyRing == b.fields.KeyRing
+		}
 		if s.Variant == client.VariantInternal && slices.ContainsFunc(m.keystores, isOriginal) {
 			isOurs[s.KeyRing] = true
 		}
@@ -230,7 +243,7 @@ func jobsFor[F any](all []blueprint[F], do func(context.Context, blueprint[F]) e
 // is nil, or calls create with the copy of the vault.
 func (m *orchestratorMove) copyRecord(a asset, oldVault string, obstacle error, create func(client.Reference) (string, error)) (id string, err error) {
 	s := shelf{a.Kind, m.vaultIDs[oldVault]}
-	marked := slices.DeleteFunc(slices.Clone(m.here[s]), func(e client.Entry) bool { return !strings.HasSuffix(e.Description, copyMark(a.ID)) })
+	marked := slices.DeleteFunc(slices.Clone(m.here[s]), func(e client.Entry) bool { return !isCopyOf(e, a.ID) })
 	switch {
 	case a.Kind != "vault" && s.vault == "":
 		err = bulk.Reason{Code: "vault", Advice: "Their vault was not copied."}
@@ -278,7 +291,7 @@ func (m *orchestratorMove) copyKeystore(ctx context.Context, b blueprint[client.
 	case isInternal && wasHere:
 		b.addDetail("it was here already, with its roles")
 	}
-	_, err := m.copyRecord(b.asset, b.vault, obstacle, func(vault client.Reference) (string, error) {
+	_, err := m.copyRecord(b.asset, b.vault, cmp.Or(m.doubts[m.vaultIDs[b.vault]], obstacle), func(vault client.Reference) (string, error) {
 		rings, err := m.to.KeyRings(ctx)
 		if err == nil && isInternal && !slices.ContainsFunc(rings, func(r client.KeyRing) bool { return r.ID == ring }) {
 			err = m.to.CreateKeyRing(ctx, ring)

@@ -130,6 +130,10 @@ func (a *asset) addDetail(format string, args ...any) {
 // may be that of another team's vault.
 func copyMark(oldID string) string { return "(copy of " + oldID + ")" }
 
+func isCopyOf(e client.Entry, oldID string) bool {
+	return strings.HasSuffix(e.Description, copyMark(oldID))
+}
+
 func (r oldRecord) markedDescription() string {
 	const most = 200 // characters
 	text, mark := []rune(tidy(r.Description)), " "+copyMark(r.ID)

@@ -160,6 +160,20 @@ func mustLeaveAnotherTeamAlone(t *testing.T, c *harness.Cluster) {
 	require.Equal(t, "[{keystore shop/london credentials}]", fmt.Sprint(moveVaults(t, c, "--dry-run", "--share-key-rings").Left))
 }
 
+// mustDoubtMarks lets the other team describe its vault and its keystore as copies.
+func mustDoubtMarks(t *testing.T, c, old *harness.Cluster, credentials string) {
+	ctx, k := t.Context(), c.KMS(1)
+	stores, err := old.KMS(1).Keystores().List(ctx, url.Values{"name": {"here"}})
+	require.NoError(t, err)
+	vaults, err := k.Vaults().List(ctx, url.Values{"name": {"theirs"}})
+	require.NoError(t, err)
+	c.MustRun("vault", "update", "theirs", "--description", "(copy of "+stores[0].Vault.ID+")")
+	c.MustRun("keystore", "create", "here", "--vault", "theirs", "--type", "internal", "--key-ring", "shop", "--description", "(copy of "+stores[0].ID+")")
+	require.Regexp(t, "shop/london edited-vault.*orders shared-key-ring", fmt.Sprint(moveVaults(t, c, "--dry-run", credentials).Left))
+	require.Empty(t, moveVaults(t, c, "--dry-run", credentials, "--trust-vault", vaults[0].ID).Left)
+	runLines(c, "keystore delete here --vault theirs --yes", "vault update theirs --description ours")
+}
+
 func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the published client gets its tokens through http.DefaultTransport
 	level.CI(t)
 	harness.WithoutRaceDetector(t)
@@ -183,6 +197,7 @@ func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the pub
 	require.NotContains(t, text, "\x1b")
 	require.Zero(t, countKeys(t, c))
 	mustLeaveAnotherTeamAlone(t, c)
+	mustDoubtMarks(t, c, old.Cluster, credentials)
 
 	runLines(c, "migrate kms --only orders") // either command can come first
 	running, kill := context.WithCancel(ctx)
