@@ -118,11 +118,11 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		return nil, err
 	}
 	copied := copiesFrom(status, m.from.instance)
-	keys = slices.DeleteFunc(keys, func(k oldKey) bool { return m.only != nil && !m.only[k.ID] })
 	if keys, err = selected(keys, i.CommaSeparated("only", "")); err != nil {
 		return nil, err
 	}
 	m.result.cloudUse = m.from.cloudUse(ctx, keys, !i.Has("only"))
+	keys = slices.DeleteFunc(keys, func(k oldKey) bool { return m.only != nil && !m.only[k.ID] })
 	keys = slices.DeleteFunc(keys, func(k oldKey) bool {
 		if k.State == client.KeyDestroyed {
 			m.result.Deleted = append(m.result.Deleted, deletedKey{k.ID, k.Name, copied[k.ID].State != client.KeyDestroyed && copied[k.ID].ID != ""})

@@ -79,7 +79,7 @@ func waitForCopies(t *testing.T, c *harness.Cluster) (keys []client.ManagedKey) 
 func fillVaults(t *testing.T, old *harness.Cluster, aws *watchedAWS) *program {
 	mustWrite(t, old.Path("aws.pem"), string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: aws.front.Certificate().Raw})))
 	mustWrite(t, old.Path("aws.key"), "OLD\nsecret\n")
-	runLines(old, "vault create shop", "kms key-ring create shop", "kms key create --name plain", "keystore create here --type internal --key-ring shop",
+	runLines(old, "vault create shop", "kms key-ring create shop", "kms key create --name plain --alias plain", "keystore create here --type internal --key-ring shop",
 		fmt.Sprintf("keystore create london --type aws --region %s --endpoint %s --endpoint-ca %s --credentials-file %s",
 			localkms.Region, aws.front.URL, old.Path("aws.pem"), old.Path("aws.key")),
 		"template create inside --to kms --rotation P90D", "template create both --to kms --to aws",
@@ -192,8 +192,10 @@ func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the pub
 
 	mustFail(t, c, "no orchestrator answers", "migrate", "orchestrator", "--from-orchestrator", front.URL+"/other")
 	mustFail(t, c, "names 0 external keystores", "migrate", "orchestrator", "--credentials", "shop/here="+c.Path("aws.key"))
+	old.front.Register("plain", "cloud-object-storage", "bucket:logs")
 	text := c.MustRun("migrate", "orchestrator", "--dry-run", credentials)
 	require.Regexp(t, `(?s)7 would be copied.*NEW material.*shop/orders.*rotation policy.*external key shop/invoices`, text)
+	require.Contains(t, text, "cloud-object-storage in the old service: orders, plain")
 	require.NotContains(t, text, "\x1b")
 	require.Zero(t, countKeys(t, c))
 	mustLeaveAnotherTeamAlone(t, c)
