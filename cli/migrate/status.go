@@ -21,6 +21,7 @@ var unknowns = []string{
 	"Programs that still call the old service, and wrap there. Only its audit log shows them.",
 	"Cloud services that use a key without a registration. They too are only in that audit log.",
 	"Keys that were made there since the last `tumbler migrate kms`, and keys that it has left behind.",
+	"PKCS #11 tokens, GREP11 blobs, KMIP objects and vaults that are still only there. See `tumbler migrate plan`.",
 	"Ciphertexts of the transit interface, if the old service is a Tumbler. They do not pass the bridge.",
 	"Failed calls on other nodes in the last 30 seconds.",
 }
