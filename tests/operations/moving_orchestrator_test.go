@@ -225,7 +225,7 @@ func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the pub
 	_, err = aws.Client().Decrypt(ctx, &kms.DecryptInput{CiphertextBlob: inAWS.CiphertextBlob})
 	require.NoError(t, err)
 	p.mustOpenAll(c.KeyProtectClient(1))
-	runLines(c, "migrate bridge off", "kms key rotate orders")
+	runLines(c, "migrate bridge off", "kms key rotate orders", "tke auto-mk-rotate")
 	p.mustOpenAll(c.KeyProtectClient(1))
 
 	runLines(c, "template delete inside --vault shop --yes", "vault update shop --name renamed --dual-control on")
