@@ -101,7 +101,7 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 			return err
 		}
 	}
-	for attempt := 0; ; attempt++ {
+	for busy, isRenewed := 0, false; ; {
 		bearer, err := c.bearer.Get(ctx, c.signIn)
 		if err != nil {
 			return err
@@ -119,13 +119,15 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 		switch err = c.send(ctx, r.Method, c.api+r.Path, header, body, result); {
 		case err == nil:
 			return nil
-		case RefusalIn(err).Status == http.StatusUnauthorized && attempt == 0:
+		case RefusalIn(err).Status == http.StatusUnauthorized && !isRenewed:
 			c.bearer.Drop(bearer)
-		case RefusalIn(err).Status == http.StatusTooManyRequests && attempt < maxBusy:
+			isRenewed = true
+		case RefusalIn(err).Status == http.StatusTooManyRequests && busy < maxBusy:
 			select {
-			case <-time.After(100 * time.Millisecond << attempt):
+			case <-time.After(100 * time.Millisecond << busy):
 			case <-ctx.Done():
 			}
+			busy++
 		default:
 			return fmt.Errorf("%s: %w", r.What, err)
 		}

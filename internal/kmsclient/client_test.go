@@ -2,6 +2,8 @@ package kmsclient
 
 import (
 	"errors"
+	"io"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -20,4 +22,24 @@ func FuzzAnswer(f *testing.F) {
 			t.Fatalf("status %d: %v", status, err)
 		}
 	})
+}
+
+// statuses answers each GET with the next of them, and each POST with a token.
+type statuses []int
+
+func (s *statuses) Do(r *http.Request) (*http.Response, error) {
+	answer := &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(strings.NewReader(`{"access_token":"a","expires_in":600}`))}
+	if r.Method == http.MethodGet {
+		answer.StatusCode, *s = (*s)[0], (*s)[1:]
+	}
+	return answer, nil
+}
+
+func TestACallRenewsItsTokenOnceAlsoAfterWaiting(t *testing.T) {
+	for want, rest := range map[int]statuses{0: {429, 401, 200}, 401: {401, 429, 401}, 429: {429, 429, 429, 429}} {
+		c := &Client{http: &rest, bearer: NewCache[string]()}
+		if err := c.Call(t.Context(), Request{Method: http.MethodGet}, nil); RefusalIn(err).Status != want || len(rest) > 0 {
+			t.Errorf("want the refusal %d, got %v with the answers %v left", want, err, rest)
+		}
+	}
 }
