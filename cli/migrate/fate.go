@@ -1,5 +1,7 @@
 package migrate
 
+import "strings"
+
 // A fate says what happens to something in the old service when its owner moves to Tumbler.
 type fate string
 
@@ -29,4 +31,12 @@ type asset struct {
 type gap struct {
 	What string `json:"what"`
 	Why  string `json:"why"` // and what to do
+	// Failed is false for a part that the user has not given, or that the service does not have.
+	Failed bool `json:"failed"`
+}
+
+func notRead(what, why string) gap { return gap{What: what, Why: why} }
+
+func failedToRead(what, why string) gap {
+	return gap{what, "Failed: " + strings.TrimSuffix(why, ".") + ".", true}
 }

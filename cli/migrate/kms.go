@@ -138,7 +138,7 @@ func (m *kmsMove) prepare(ctx context.Context, i *command.Invocation) ([]oldKey,
 		if err := m.to.SwitchBridgeOn(ctx, r.Instance, m.from.settings); err != nil {
 			return nil, fmt.Errorf("switching the bridge on: %w. No key was copied. The nodes must reach the old service too, unless you give --no-bridge", err)
 		}
-		i.Infof("The bridge is switched on, with this API key. Give it one of a Reader: `tumbler migrate bridge on`.")
+		i.Infof("The bridge is switched on, with this API key. To give it fewer rights: `tumbler migrate bridge on --from-api-key-file reader.key`.")
 	}
 	return keys, m.copyKeyRings(ctx, keys, !i.Has("only") && m.only == nil)
 }

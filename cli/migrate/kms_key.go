@@ -29,7 +29,7 @@ type copiedKey struct {
 var errDifferentKey = bulk.Reason{Code: "different", Advice: "Another key has this id here, or had it until it was purged. Use another cluster for this key."}
 
 var errNoPayload = bulk.Reason{Code: "no-payload", Advice: "The old service does not give out their payloads. " +
-	"If a key is disabled there, enable it, and then run `tumbler migrate kms`."}
+	"If a key is disabled there, enable it, run `tumbler migrate kms`, and disable it on both sides."}
 
 // checkMovable returns why no cluster can take the key, or nil.
 func (k oldKey) checkMovable() error {
@@ -63,7 +63,7 @@ func (m *kmsMove) moveKey(ctx context.Context, theirs oldKey) (err error) {
 	}
 	k := copiedKey{ID: theirs.ID, Name: theirs.Name, Kind: theirs.kind(), KeyRing: want.KeyRing, Notes: []string{}}
 	if !want.Extractable && theirs.Imported {
-		k.Notes = append(k.Notes, "Imported there, and with generated material here")
+		k.Notes = append(k.Notes, "Imported there. Like every root key it has new material here, and counts as generated")
 	}
 	ours, err := m.to.Metadata(ctx, k.ID)
 	if k.WasHere = err == nil; client.HasReason(err, "KEY_NOT_FOUND_ERR") {

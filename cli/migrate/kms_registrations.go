@@ -51,17 +51,17 @@ func resourceOf(r client.OldRegistration) cloudResource {
 
 func unknownUse(why error) cloudUse { return cloudUse{[]registeredKey{}, why.Error()} }
 
-// wholeCloudUse also makes sure that the API key sees the whole instance.
-func (o *oldService) wholeCloudUse(ctx context.Context) cloudUse {
+// wholeCloudUse also makes sure that the API key sees the whole instance, and returns its keys.
+func (o *oldService) wholeCloudUse(ctx context.Context) (cloudUse, []oldKey) {
 	keys, err := o.keys(ctx)
 	if err != nil {
-		return unknownUse(err)
+		return unknownUse(err), nil
 	}
 	use := o.cloudUse(ctx, keys, true)
 	if _, err := o.instancePolicies(ctx); err != nil {
 		use.NotRead = cmp.Or(use.NotRead, err.Error())
 	}
-	return use
+	return use, keys
 }
 
 // cloudUse reads the registrations of keys, and with ofInstance those of all other keys too.

@@ -181,13 +181,13 @@ func planTokens(ctx context.Context, i *command.Invocation) (assets []asset, gap
 	}
 	add := func(what, where, program string, all []oldObject, err error) {
 		if err != nil {
-			gaps = append(gaps, gap{what, err.Error()})
+			gaps = append(gaps, failedToRead(what, err.Error()))
 			return
 		}
 		for _, o := range all {
 			a := asset{Kind: o.Kind(), ID: o.id, Name: o.name, Where: where, Fate: movesWhole, Advice: "`" + program + "` copies them.", Detail: strings.Join(o.notes(), ". ")}
 			if why := o.Obstacle(); o.Unreadable != nil {
-				gaps = append(gaps, gap{fmt.Sprintf("%s %q in %s", a.Kind, a.Name, where), why.Advice})
+				gaps = append(gaps, failedToRead(fmt.Sprintf("%s %q in %s", a.Kind, a.Name, where), why.Advice))
 				continue
 			} else if why != nil {
 				a.Fate, a.Advice, a.Detail = mustReplace, why.Advice, ""
@@ -199,17 +199,17 @@ func planTokens(ctx context.Context, i *command.Invocation) (assets []asset, gap
 	}
 	const tokens, blobs = "PKCS #11 tokens", "GREP11 blobs"
 	if !i.Has("from-module") {
-		gaps = append(gaps, gap{tokens, "Only the vendor's library lists their objects. Give --from-module, once for each token."})
+		gaps = append(gaps, notRead(tokens, "Only the vendor's library lists their objects. Make a plan with --from-module for each token."))
 	} else if token, err := openSourceToken(ctx, i); err != nil {
 		add(tokens, "", "", nil, err)
 	} else {
 		defer token.Close()
 		all, err := readToken(ctx, i, token)
 		add(tokens, strings.TrimSpace("the token "+i.String("from-token", "")), "tumbler-cards migrate pkcs11", all, err)
-		gaps = append(gaps, gap{"other " + tokens, "A plan has one token. Make a plan for each other token, and each other configuration of the library."})
+		gaps = append(gaps, notRead("Other "+tokens, "A plan has one token. Make a plan for each other token, and each other configuration of the library."))
 	}
 	if path := i.String("blobs", ""); path == "" {
-		gaps = append(gaps, gap{blobs, "Programs hold them, and the service has no list. Collect them in a file, and give --blobs."})
+		gaps = append(gaps, notRead(blobs, "Programs hold them, and the service has no list. Collect them in a file, and give --blobs."))
 	} else if list, err := readBlobList(i, path); err != nil {
 		return nil, nil, err
 	} else {

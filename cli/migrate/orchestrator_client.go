@@ -84,8 +84,8 @@ var errNoOrchestrator = errors.New("no orchestrator answers at this address. If 
 	"give its own endpoint with --from-orchestrator URL, or set " + envFromOrchestrator)
 
 // get is the only call of /api/v4, so nothing changes there.
-func (o *oldOrchestrator) get(ctx context.Context, what, path string, result any) error {
-	if err := o.client.Call(ctx, kmsclient.Request{What: what, Method: http.MethodGet, Path: path}, result); err != nil {
+func (o *oldOrchestrator) get(ctx context.Context, what, path, vault string, result any) error {
+	if err := o.client.Call(ctx, kmsclient.Request{What: what, Method: http.MethodGet, Path: path, Vault: vault}, result); err != nil {
 		return oldError{err}
 	}
 	return nil
@@ -112,7 +112,7 @@ func (o *oldOrchestrator) read(ctx context.Context, i *command.Invocation) (err 
 		if k.Copies != nil {
 			continue
 		}
-		if err := o.get(ctx, "reading the keystores of a key", "/managed_keys/"+k.ID+"/status_in_keystores", &o.keys[n]); err != nil {
+		if err := o.get(ctx, "reading the keystores of a key", "/managed_keys/"+k.ID+"/status_in_keystores", k.Vault.ID, &o.keys[n]); err != nil {
 			return err
 		}
 	}
@@ -158,7 +158,7 @@ func listRecords[T interface{ record() oldRecord }](ctx context.Context, o *oldO
 
 func pageOfRecords[T interface{ record() oldRecord }](ctx context.Context, o *oldOrchestrator, name, query string) (page []T, total int, err error) {
 	var answer map[string]json.RawMessage
-	switch err := o.get(ctx, "listing the "+name, "/"+name+"?"+query, &answer); {
+	switch err := o.get(ctx, "listing the "+name, "/"+name+"?"+query, "", &answer); {
 	case err != nil && !isUnknownCall(err) && !errors.Is(err, kmsclient.ErrOtherService):
 		return nil, 0, err
 	case json.Unmarshal(answer["total_count"], &total) != nil:

@@ -3,6 +3,7 @@ package migrate
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"strings"
@@ -32,7 +33,8 @@ const (
 	adviceForAlgorithm    = "Tumbler manages only AES keys. Make such keys in the keystore itself, or use transit or a PKCS #11 token here."
 	adviceForKeystoreType = "Tumbler has no Azure, Google or CCA keystores. Manage their keys with the tools of that keystore."
 	adviceForExternalKey  = "It stays in its keystore with all versions, and Tumbler never changes it. Keep it while data needs it: " +
-		"nobody can import its material again. In the old service, do not deactivate or destroy its managed key, and do not delete its keystore."
+		"nobody can import its material again. In the old service, do not deactivate or destroy its managed key, and do not delete its keystore. " +
+		"Revoke the old orchestrator's credentials in the keystore before you delete the instance, since IBM's steps for that destroy the key."
 	adviceForOtherInstance = "It is in another instance of the hosted service, which ends too. Move that instance with `tumbler migrate kms`."
 )
 
@@ -62,9 +64,9 @@ func orchestratorPlanFlags() []urfave.Flag {
 
 // planOrchestrator returns the orchestrator's part of `tumbler migrate plan`.
 func planOrchestrator(ctx context.Context, i *command.Invocation) ([]asset, []gap, error) {
-	const what = "the vaults, keystores, templates and managed keys"
+	const what = "Vaults, keystores, templates and managed keys"
 	if i.String("from", envFromAddress) == "" && i.String("from-orchestrator", envFromOrchestrator) == "" {
-		return nil, []gap{{what, "The old service is not given: give --from URL and --from-orchestrator URL."}}, nil
+		return nil, []gap{notRead(what, "The old service is not given: give --from URL and --from-orchestrator URL.")}, nil
 	}
 	kms, err := newOldService(i)
 	if err != nil {
@@ -77,8 +79,10 @@ func planOrchestrator(ctx context.Context, i *command.Invocation) ([]asset, []ga
 	switch err := o.read(ctx, i); {
 	case ctx.Err() != nil:
 		return nil, nil, command.ErrInterrupted
+	case errors.Is(err, errNoOrchestrator) && i.String("from-orchestrator", envFromOrchestrator) == "":
+		return nil, []gap{notRead(what, err.Error())}, nil
 	case err != nil:
-		return nil, []gap{{what, err.Error()}}, nil
+		return nil, []gap{failedToRead(what, err.Error())}, nil
 	}
 	return o.decide().assets, nil, nil
 }
@@ -94,7 +98,7 @@ func (o *oldOrchestrator) decide() *orchestratorFates {
 		stores[s.ID] = &s
 	}
 	for _, v := range o.vaults {
-		a := v.asset("vault").with(movesWhole, adviceForRecord)
+		a := v.asset("vault").with(movesWhole, adviceForRecord+" It arrives without managed keys.")
 		f.assets = append(f.assets, a)
 		f.vaults = append(f.vaults, blueprint[client.VaultFields]{a, "", client.VaultFields{Name: a.Name, Description: v.markedDescription()}, v.DualControl})
 	}

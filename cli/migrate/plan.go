@@ -29,13 +29,13 @@ var planParts = []planPart{
 
 // neverListed is what the hosted service has, or serves, beyond the lists that a plan reads.
 var neverListed = []gap{
-	{"Users without a registration", "Your programs, and some cloud services, use keys without one. Look for callers in the old service's audit log."},
-	{"Ciphertexts", "Programs and their backups hold them. Each one must pass the bridge before the old service ends."},
-	{"KMIP for VMware", "Only VMware's side lists its keys and client certificates, and no command copies them. IBM's support for it has an earlier end: " +
-		"31 December 2026. Add Tumbler as a key provider in vCenter, and rekey all machines and vSAN clusters."},
-	{"Access rights", "Roles, API keys, context-based restrictions and the client certificates for GREP11 are not copied. Give each team and program new rights in Tumbler."},
-	{"The master key", "Tumbler gets its own master key, administrators and import tokens. Keep the old key parts and smart cards until the move is complete."},
-	{"The audit log", "It is in a logging service of the cloud. Export what you must keep."},
+	notRead("Callers without a registration", "Your programs, and some cloud services, use keys without one. Look for callers in the old service's audit log."),
+	notRead("Ciphertexts", "Programs and their backups hold them. Each one must pass the bridge before the old service ends."),
+	notRead("KMIP for VMware, which works only until 31 December 2026", "Its keys appear in this plan as ordinary ones, but their copies do not serve vCenter. "+
+		"Add Tumbler as a key provider there, and rekey all machines and vSAN clusters. Keep the old root key enabled until then."),
+	notRead("Access rights", "Roles, API keys, context-based restrictions and the client certificates for GREP11 are not copied. Give each team and program new rights in Tumbler."),
+	notRead("The master key", "Tumbler gets its own master key, administrators and import tokens. Keep the old key parts and smart cards until the move is complete."),
+	notRead("The audit log", "It is in a logging service of the cloud. Export what you must keep."),
 }
 
 // hostedEnd is the day on which IBM deletes the instances of Hyper Protect Crypto Services.
@@ -59,7 +59,7 @@ func planCommand(s command.Streams) *urfave.Command {
 		Usage: "List what an old service holds, and what can move",
 		Description: "This lists what an instance of Hyper Protect Crypto Services, or a similar service, holds. Each item moves whole, " +
 			"moves through the bridge, must be replaced, stays behind, or is used by a cloud service that must be moved first. " +
-			"The plan also says what it could not read.\n\n" +
+			"The plan also says what it could not read, and the exit code is 1 if a read has failed.\n\n" +
 			"The command only reads, fetches no secret key, and needs no cluster. The API key in " + envFromAPIKey + " or --from-api-key-file " +
 			"should be a Manager of the whole old instance.\n\n" +
 			"Example:\n   tumbler migrate plan --from https://kms.example.com --out plan.html",
@@ -111,7 +111,7 @@ func showPlan(ctx context.Context, i *command.Invocation) error {
 		}
 		r.File = path
 	}
-	if err := i.PrintResult(r, r.print); err != nil || len(r.Assets) > 0 {
+	if err := i.PrintResult(r, r.print); err != nil || len(r.Assets) > 0 && r.Failures() == "" {
 		return err
 	}
 	return command.Exit(command.ExitFailed)

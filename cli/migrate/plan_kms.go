@@ -27,7 +27,7 @@ type kmsPlan struct {
 
 func planKMS(ctx context.Context, i *command.Invocation) ([]asset, []gap, error) {
 	if i.String("from", envFromAddress) == "" {
-		return nil, []gap{{allOfKMS, "The address of the old service is not given: set " + envFromAddress + ", or give --from URL."}}, nil
+		return nil, []gap{notRead(allOfKMS, "The address of the old service is not given: set "+envFromAddress+", or give --from URL.")}, nil
 	}
 	old, err := newOldService(i)
 	if err != nil {
@@ -42,9 +42,9 @@ func planKMS(ctx context.Context, i *command.Invocation) ([]asset, []gap, error)
 func (p *kmsPlan) noteGap(what string, err error) {
 	switch {
 	case isUnknownCall(err) && what != allOfKMS:
-		p.gaps = append(p.gaps, gap{what, "The old service has no such list. See in its console that it has none of them."})
+		p.gaps = append(p.gaps, notRead(what, "The old service has no such list. See in its console that it has none of them."))
 	case err != nil:
-		p.gaps = append(p.gaps, gap{what, "Failed: " + err.Error() + "."})
+		p.gaps = append(p.gaps, failedToRead(what, err.Error()))
 	}
 }
 
@@ -65,6 +65,9 @@ func (p *kmsPlan) read(ctx context.Context) {
 			a.Fate, a.Advice = usedByCloud, "Keep these keys enabled in the old service until their resources have moved. "+
 				"If your own programs use them too, those need `tumbler migrate kms` and the bridge."
 		}
+		if k.State == client.KeyDestroyed && k.RestoreExpirationDate != nil {
+			a.Detail = strings.TrimSpace("Can be restored until " + command.FormatTime(*k.RestoreExpirationDate) + ". " + a.Detail)
+		}
 		p.assets = append(p.assets, a)
 	}
 	p.readKMIP(ctx)
@@ -74,7 +77,7 @@ func (p *kmsPlan) read(ctx context.Context) {
 func (k oldKey) fate(noKeyRing error) (_ fate, advice string) {
 	switch err := cmp.Or(k.checkMovable(), noKeyRing); {
 	case k.State == client.KeyDestroyed:
-		return staysBehind, "Deleted keys are not copied. If data still needs one, restore it in the old service within 30 days of its deletion."
+		return staysBehind, "Deleted keys are not copied. If data still needs one, restore it in the old service now: that works only for 30 days after its deletion."
 	case err != nil:
 		return staysBehind, err.Error()
 	case k.hidesPayload():
@@ -132,7 +135,7 @@ func (p *kmsPlan) readResources(ctx context.Context, keys []oldKey) map[string]s
 	defer p.busy("Listing the registrations of " + command.Plural(len(keys), "key"))()
 	use, users := p.from.cloudUse(ctx, keys, true), map[string]string{}
 	if use.NotRead != "" {
-		p.gaps = append(p.gaps, gap{"Registrations", "Failed: " + use.NotRead + ". Cloud services may use any root key: read Associated resources in the console."})
+		p.gaps = append(p.gaps, failedToRead("Registrations", use.NotRead+". Cloud services may use any root key: read Associated resources in the console"))
 	}
 	for _, k := range use.RegisteredKeys {
 		users[k.ID] = strings.Join(k.services(), ", ")

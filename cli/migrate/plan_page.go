@@ -40,6 +40,17 @@ func (r planResult) Sections() []planSection {
 	return sections
 }
 
+// Failures names the first parts that could not be read although they were given, or returns "".
+func (r planResult) Failures() string {
+	var parts []string
+	for _, g := range r.Gaps {
+		if g.Failed {
+			parts = append(parts, g.What)
+		}
+	}
+	return strings.Join(parts[:min(len(parts), 5)], "; ")
+}
+
 // DaysLeft is not positive from the day of the deadline on.
 func (r planResult) DaysLeft() int { return int(math.Ceil(r.Deadline.Sub(r.ReadAt).Hours() / 24)) }
 
@@ -101,6 +112,9 @@ func (r planResult) print(w io.Writer) {
 	if len(r.Assets) == 0 {
 		command.PrintLine(w, "FAILED: nothing was found.")
 	} else {
+		if r.Failures() != "" {
+			command.PrintWrapped(w, "", command.Sprintf("INCOMPLETE. Reading has failed for: %s.", r.Failures()))
+		}
 		command.PrintLine(w, "%s found. Nothing was changed.\nIBM deletes the instances of Hyper Protect Crypto Services on %s.",
 			command.Plural(len(r.Assets), "item"), r.Deadline.Format("2 January 2006"))
 	}
@@ -126,7 +140,9 @@ func (r planResult) print(w io.Writer) {
 	for _, g := range r.NeverListed {
 		command.PrintLine(w, "  - %s", g.What)
 	}
-	if r.File != "" {
+	if r.File != "" && r.Failures() != "" {
+		command.PrintLine(w, "\nThe INCOMPLETE plan is in %s.", r.File)
+	} else if r.File != "" {
 		command.PrintLine(w, "\nThe whole plan is in %s.", r.File)
 	} else {
 		command.PrintLine(w, "\nNo file was written. --out FILE.html and --output json give the whole plan.")

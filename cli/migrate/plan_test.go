@@ -96,7 +96,7 @@ func TestAPlanCountsAKeyOfAnInternalKeystoreOnce(t *testing.T) {
 
 func TestTextOfTheOldServiceStaysTextInAPlan(t *testing.T) {
 	const odd = "<img>`<img>`\x1b[2J\u202e"
-	r := planResult{Assets: []asset{{Kind: odd, ID: odd + "1", Name: odd, Where: odd, Fate: mustReplace, Advice: odd, Detail: odd}}, Gaps: []gap{{odd, odd}}}
+	r := planResult{Assets: []asset{{Kind: odd, ID: odd + "1", Name: odd, Where: odd, Fate: mustReplace, Advice: odd, Detail: odd}}, Gaps: []gap{notRead(odd, odd)}}
 	path := filepath.Join(t.TempDir(), "plan.html")
 	if err := r.writePage(path); err != nil {
 		t.Fatal(err)
@@ -132,7 +132,8 @@ func TestTheStatusNeverSaysPerhapsWhileAKeyMayHaveARegistration(t *testing.T) {
 			s.Keys = append(s.Keys, client.CopiedRootKey{From: "b", State: client.KeyDestroyed})
 		}
 		r := judge(s, time.Now())
-		r.addCloudUse("a", old.wholeCloudUse(t.Context()))
+		use, _ := old.wholeCloudUse(t.Context())
+		r.addCloudUse("a", use)
 		if (r.Answer == answerPerhaps) != (want == "") || len(r.Objections) > 1 || !strings.Contains(strings.Join(r.Objections, ""), want) {
 			t.Errorf("%q: the answer is %s, with %q", want, r.Answer, r.Objections)
 		}

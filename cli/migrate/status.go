@@ -20,7 +20,7 @@ var unknowns = []string{
 		"Restart each program, and give the others to `tumbler migrate remember`.",
 	"Programs that still call the old service, and wrap there. Only its audit log shows them.",
 	"Cloud services that use a key without a registration. They too are only in that audit log.",
-	"Keys that were made there since the last `tumbler migrate kms`, and keys that it has left behind.",
+	"Keys that were made there since the last `tumbler migrate kms`, and keys that it has left behind, unless you give the --from flags.",
 	"PKCS #11 tokens, GREP11 blobs, KMIP objects and vaults that are still only there. See `tumbler migrate plan`.",
 	"Ciphertexts of the transit interface, if the old service is a Tumbler. They do not pass the bridge.",
 	"Failed calls on other nodes in the last 30 seconds.",
@@ -43,9 +43,10 @@ var answerTexts = map[string]string{
 // statusResult is the result of `tumbler migrate status`.
 type statusResult struct {
 	client.MigrationStatus
-	Answer     string   `json:"answer"`
-	Objections []string `json:"objections"`
-	CannotKnow []string `json:"cannot_know"`
+	Answer      string   `json:"answer"`
+	Objections  []string `json:"objections"`
+	CannotKnow  []string `json:"cannot_know"`
+	MissingKeys []string `json:"missing_keys,omitempty"` // names
 	cloudUse
 }
 
@@ -97,13 +98,38 @@ func showStatus(ctx context.Context, i *command.Invocation) error {
 		r.addCloudUse(instance, unknownUse(err))
 	} else {
 		done := i.Busy("Asking the old service for registrations")
-		r.addCloudUse(instance, old.wholeCloudUse(ctx))
-		done()
+		use, keys := old.wholeCloudUse(ctx)
+		err := r.addMissingKeys(ctx, k, keys, copiesFrom(status, instance))
+		if done(); err != nil {
+			return err
+		}
+		r.addCloudUse(instance, use)
 	}
 	if ctx.Err() != nil {
 		return command.ErrInterrupted
 	}
 	return i.PrintResult(r, r.print)
+}
+
+// addMissingKeys objects to the keys of the old service that have no copy here.
+func (r *statusResult) addMissingKeys(ctx context.Context, here *client.KMS, keys []oldKey, rootKeys map[string]client.CopiedRootKey) error {
+	for _, k := range keys {
+		if k.State == client.KeyDestroyed || rootKeys[k.ID].ID != "" {
+			continue
+		}
+		if k.Extractable {
+			if _, err := here.Metadata(ctx, k.ID); err == nil {
+				continue
+			} else if !client.HasReason(err, "KEY_NOT_FOUND_ERR") {
+				return err
+			}
+		}
+		r.MissingKeys = append(r.MissingKeys, k.Name)
+	}
+	if slices.Sort(r.MissingKeys); len(r.MissingKeys) > 0 {
+		r.Answer, r.Objections = answerNotYet, append(r.Objections, "Keys of the old service that `tumbler migrate kms` has not copied: "+someOf(r.MissingKeys))
+	}
+	return nil
 }
 
 // addCloudUse objects unless every old instance is known to have no registration. The copies of

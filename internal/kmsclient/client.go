@@ -86,7 +86,8 @@ type Request struct {
 	What         string // for errors, such as "rotating the key"
 	Method, Path string
 	KeyRing      string
-	Body         any // nil: none
+	Vault        string // for /api/v4, whose older clients send it
+	Body         any    // nil: none
 }
 
 // maxBusy is how often a call is repeated if the service is too busy to begin with it.
@@ -112,6 +113,9 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 		}
 		if body != nil {
 			header.Set("Content-Type", "application/json")
+		}
+		if r.Vault != "" {
+			header.Set("UKO-Vault", r.Vault)
 		}
 		if r.KeyRing != "" {
 			header.Set("X-Kms-Key-Ring", r.KeyRing)

@@ -27,7 +27,7 @@ func (o *oldService) planCommand(t *testing.T, flags ...string) *exec.Cmd {
 // plan returns the fate of each kind and name, and the gaps.
 func (o *oldService) plan(t *testing.T, flags ...string) (fates map[string]string, gaps string) {
 	out, err := o.planCommand(t, flags...).Output()
-	require.NoError(t, err, string(out))
+	require.Equal(t, strings.Contains(string(out), `"failed": true`), err != nil, "%v: %s", err, out)
 	var plan struct {
 		Assets []struct{ Kind, Name, Fate string }
 		Gaps   []struct{ What, Why string }
@@ -76,6 +76,7 @@ func mustPlan(t *testing.T, old *oldService, ids map[string]string) {
 	old.front.HasKMIP.Store(true)
 	fates, gaps := old.plan(t)
 	require.NotContains(t, gaps, "KMIP")
+	require.NotContains(t, gaps, "Failed")
 	for fate, all := range map[string][]string{
 		"moves-whole":           {"standard key password", "key ring empty", "instance policy rotation"},
 		"moves-through-bridge":  {"root key volumes", "root key disabled", "root key expired"},
@@ -107,4 +108,9 @@ func mustNameRegisteredKeys(t *testing.T, c *harness.Cluster, old *oldService) {
 	require.NotRegexp(t, "Other old instances|were copied", objections("--from-instance", c.Instance, "--one-instance"))
 	_, gaps := old.plan(t, "--from-api-key-file", old.Path("shop.key"))
 	require.Regexp(t, "may not see all keys.*KMIP adapters Failed.*401", gaps)
+	require.Contains(t, old.ReadFile("plan.html"), "INCOMPLETE")
+	missing := runJSON[map[string]any](t, c, "migrate", "status")["missing_keys"]
+	require.Contains(t, missing, "locked")
+	require.NotContains(t, missing, "password")
+	require.NotContains(t, missing, "volumes")
 }
