@@ -64,8 +64,9 @@ func readPIN(i *command.Invocation, of, flag, env string) (string, error) {
 }
 
 func openSourceToken(ctx context.Context, i *command.Invocation) (*keymove.Token, error) {
+	hasPIN := i.Has("from-pin-file") || i.SecretEnv(envFromPIN) != ""
 	pin := func(isRequired bool) (string, error) {
-		if !isRequired && !i.Has("from-pin-file") && i.SecretEnv(envFromPIN) == "" {
+		if !isRequired && !hasPIN {
 			command.PrintWarning(i.Streams.Err, "the old token asks for no PIN. If it has one, give --from-pin-file, or its private objects stay hidden.")
 			return "", nil
 		}
