@@ -21,7 +21,7 @@ var severalTargets = map[string]string{
 	"a test in this file":       "tke cryptounit-zeroize, tke cryptounit-mk-clrcur, pki renew",
 	"one entry in the log":      "tke enroll, tke unenroll, tke auto-recover, notifications dismiss, kms token revoke, cluster accept",
 	"one loop checks, one acts": "tke cryptounit-add, tke cryptounit-rm, dev kill, dev stop, dev start, setup invite, setup invite-admin",
-	"it lists what it has left": "kms key rotate, kms key min-version, key sync, migrate vault, migrate kms",
+	"it lists what it has left": "kms key rotate, kms key min-version, key sync, migrate vault, migrate kms, migrate pkcs11",
 	"it changes none of them": "dev wait, audit verify, audit show, cluster backup compare, cluster backup convert, " +
 		"kms key list, kms mechanisms show, notifications, notifications list, notifications follow, tke order list",
 }

@@ -58,7 +58,10 @@ func sourceServiceFlags() []urfave.Flag {
 
 func migrateBlobs(ctx context.Context, i *command.Invocation) error {
 	m, path := &keymove.Mover{DryRun: i.Bool("dry-run")}, i.String("out", "")
-	if path == "-" || path == "" && !m.DryRun {
+	if path == "-" {
+		return i.NoStandardOutputError("--out")
+	}
+	if path == "" && !m.DryRun {
 		return i.UsageErrorf("--out must name the file for the new blobs")
 	}
 	list, err := readBlobList(i, i.Args[0])

@@ -180,26 +180,39 @@ func (m *orchestratorMove) readCluster(ctx context.Context, i *command.Invocatio
 	}
 	for _, ring := range rings {
 		if isNeeded[ring.ID] && !isOurs[ring.ID] && !i.Bool("share-key-rings") && err == nil {
-			m.isForeign[ring.ID], err = m.hasOnlyOtherKeys(ctx, ring.ID)
+			m.isForeign[ring.ID], err = m.belongsToOthers(ctx, ring.ID)
 		}
 	}
 	return err
 }
 
-func (m *orchestratorMove) hasOnlyOtherKeys(ctx context.Context, ring string) (bool, error) {
+func (m *orchestratorMove) belongsToOthers(ctx context.Context, ring string) (bool, error) {
 	for offset := 0; ; {
 		keys, err := m.to.List(ctx, client.ListOptions{KeyRing: ring, Offset: offset, Limit: recordsInPage})
 		if err != nil || slices.ContainsFunc(keys, func(k client.Key) bool { return k.CopiedFrom == m.kms.from.instance }) {
 			return false, err
 		}
 		if offset += len(keys); len(keys) == 0 {
-			return offset > 0, nil
+			if offset > 0 {
+				return true, nil
+			}
+			return m.hasOwnRoles(ctx, ring)
 		}
 	}
 }
 
+// hasOwnRoles tells the empty key ring of a team from one that an interrupted run has made.
+func (m *orchestratorMove) hasOwnRoles(ctx context.Context, ring string) (bool, error) {
+	keys, err := m.to.APIKeys(ctx) // a sign-in rule has the roles of one of them
+	var grants []client.Grant
+	for _, k := range keys.APIKeys {
+		grants = append(grants, k.Grants...)
+	}
+	return slices.ContainsFunc(grants, func(g client.Grant) bool { return g.KeyRing == ring }), err
+}
+
 func errForeignKeyRing(ring string) bulk.Reason {
-	return bulk.Reason{Code: "shared-key-ring", Advice: fmt.Sprintf("The key ring %q has other keys here, and its roles would hold for these too. "+
+	return bulk.Reason{Code: "shared-key-ring", Advice: fmt.Sprintf("The key ring %q has other keys or roles here, and its roles would apply to these too. "+
 		"If that is right, give --share-key-rings. Otherwise move those keys and their roles to another key ring.", ring)}
 }
 
@@ -306,7 +319,7 @@ func (m *orchestratorMove) copyKeystore(ctx context.Context, b blueprint[client.
 }
 
 func (m *orchestratorMove) copyTemplate(ctx context.Context, b blueprint[client.TemplateFields]) error {
-	id, err := m.copyRecord(b.asset, b.vault, nil, func(vault client.Reference) (string, error) {
+	id, err := m.copyRecord(b.asset, b.vault, m.doubts[m.vaultIDs[b.vault]], func(vault client.Reference) (string, error) {
 		b.fields.Vault = vault
 		made, err := m.to.Templates().Create(ctx, b.fields, client.ChangeOptions{})
 		return made.ID, err

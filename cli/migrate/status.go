@@ -99,7 +99,7 @@ func showStatus(ctx context.Context, i *command.Invocation) error {
 	} else {
 		done := i.Busy("Asking the old service for registrations")
 		use, keys := old.wholeCloudUse(ctx)
-		err := r.addMissingKeys(ctx, k, keys, copiesFrom(status, instance))
+		err := r.addMissingKeys(ctx, k, keys, instance)
 		if done(); err != nil {
 			return err
 		}
@@ -112,22 +112,23 @@ func showStatus(ctx context.Context, i *command.Invocation) error {
 }
 
 // addMissingKeys objects to the keys of the old service that have no copy here.
-func (r *statusResult) addMissingKeys(ctx context.Context, here *client.KMS, keys []oldKey, rootKeys map[string]client.CopiedRootKey) error {
+func (r *statusResult) addMissingKeys(ctx context.Context, here *client.KMS, keys []oldKey, instance string) error {
+	rootKeys := copiesFrom(r.MigrationStatus, instance)
 	for _, k := range keys {
 		if k.State == client.KeyDestroyed || rootKeys[k.ID].ID != "" {
 			continue
 		}
 		if k.Extractable {
-			if _, err := here.Metadata(ctx, k.ID); err == nil {
+			if ours, err := here.Metadata(ctx, k.ID); err == nil && ours.Extractable && ours.CopiedFrom == instance {
 				continue
-			} else if !client.HasReason(err, "KEY_NOT_FOUND_ERR") {
+			} else if err != nil && !client.HasReason(err, "KEY_NOT_FOUND_ERR") {
 				return err
 			}
 		}
 		r.MissingKeys = append(r.MissingKeys, k.Name)
 	}
 	if slices.Sort(r.MissingKeys); len(r.MissingKeys) > 0 {
-		r.Answer, r.Objections = answerNotYet, append(r.Objections, "Keys of the old service that `tumbler migrate kms` has not copied: "+someOf(r.MissingKeys))
+		r.Answer, r.Objections = answerNotYet, append(r.Objections, "Keys of the old service that have no copy here: "+someOf(r.MissingKeys))
 	}
 	return nil
 }
@@ -200,9 +201,16 @@ func (r statusResult) print(w io.Writer) {
 	if len(r.RegisteredKeys) > 0 {
 		command.PrintWrapped(w, "", moveResourcesFirst)
 	}
-	if len(r.Keys)+len(r.Bridges) == 0 {
-		return
+	if len(r.Keys)+len(r.Bridges) > 0 {
+		r.printBridges(w)
 	}
+	command.PrintLine(w, "\nThis cluster cannot know of:")
+	for _, text := range r.CannotKnow {
+		command.PrintWrapped(w, "  - ", text)
+	}
+}
+
+func (r statusResult) printBridges(w io.Writer) {
 	command.PrintLine(w, "\n%s remembered. The limit is %s.", command.Plural(r.DataKeys, "data key"), command.FormatCount(r.Limit))
 	for _, b := range r.Bridges {
 		command.PrintWrapped(w, "", command.Sprintf("The bridge to instance %s is on, at %s. It got its API key at %s.",
@@ -227,9 +235,5 @@ func (r statusResult) print(w io.Writer) {
 	table.Print(w)
 	if more := len(r.Keys) - keysInTable; more > 0 {
 		command.PrintLine(w, "and %s more: --output json lists all", command.FormatCount(uint64(more)))
-	}
-	command.PrintLine(w, "\nThis cluster cannot know of:")
-	for _, text := range r.CannotKnow {
-		command.PrintWrapped(w, "  - ", text)
 	}
 }

@@ -45,6 +45,7 @@ func sourceTokenFlags() []urfave.Flag {
 		command.StringFlag("from-module", "`FILE` with the PKCS #11 library of the old token"),
 		command.StringFlag("from-token", "`LABEL` of the old token, or slot:NUMBER, if the library has several"),
 		command.StringFlag("from-pin-file", "`FILE` with the PIN of its user [$"+envFromPIN+" holds the PIN itself]"),
+		command.BoolFlag("from-no-pin", "do not log in, since the old token has no PIN"),
 	}
 }
 
@@ -64,11 +65,18 @@ func readPIN(i *command.Invocation, of, flag, env string) (string, error) {
 }
 
 func openSourceToken(ctx context.Context, i *command.Invocation) (*keymove.Token, error) {
+	if err := i.CheckExclusive("from-no-pin", "from-pin-file"); err != nil {
+		return nil, err
+	}
 	hasPIN := i.Has("from-pin-file") || i.SecretEnv(envFromPIN) != ""
 	pin := func(isRequired bool) (string, error) {
-		if !isRequired && !hasPIN {
-			command.PrintWarning(i.Streams.Err, "the old token asks for no PIN. If it has one, give --from-pin-file, or its private objects stay hidden.")
+		switch hasNone := i.Bool("from-no-pin"); {
+		case hasNone && isRequired:
+			return "", errors.New("the old token needs its PIN: leave out --from-no-pin")
+		case hasNone:
 			return "", nil
+		case !isRequired && !hasPIN: // it may still hide its private objects
+			i.Infof("The old token does not demand a PIN. If it has none, give --from-no-pin.")
 		}
 		return readPIN(i, "the old token", "from-pin-file", envFromPIN)
 	}
@@ -97,7 +105,8 @@ func readToken(ctx context.Context, i *command.Invocation, token *keymove.Token)
 	})
 	stays := map[string]bool{} // an id, or else a label, joins a pair and its certificate
 	for _, o := range all {
-		if pair := cmp.Or(o.id, o.name); pair != "" && o.Attributes.Class() == ck.CKO_PRIVATE_KEY && o.Obstacle() != nil {
+		pair, why := cmp.Or(o.id, o.name), o.Obstacle()
+		if pair != "" && o.Attributes.Class() == ck.CKO_PRIVATE_KEY && why != nil && (why.Code == "not-extractable" || why.Code == "unsupported") {
 			stays[pair] = true
 		}
 	}

@@ -24,6 +24,7 @@ var outsideBlobs = []ck.Attribute{
 func (s *Side) DescribeBlob(ctx context.Context, o *Object) error {
 	given := *o
 	delete(given.Attributes, ck.CKA_SENSITIVE) // only the source itself can say that a key may be read
+	delete(given.Attributes, ck.CKA_CHECK_VALUE)
 	for _, blob := range given.Blob.KeyBlobs { // after a rotation of the master key only one may open
 		*o = Object{Attributes: given.Attributes, Blob: proto.CloneOf(given.Blob)}
 		o.Blob.KeyBlobs = [][]byte{blob}

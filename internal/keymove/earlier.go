@@ -29,7 +29,7 @@ func (o Object) fingerprint() string {
 }
 
 // has reports whether one of the objects is the same as the probe of this original.
-func (e Earlier) has(ctx context.Context, original Object, probe party) (bool, error) {
+func (e Earlier) has(ctx context.Context, original Object, probe party) (_ bool, doubt error) {
 	for _, o := range slices.Concat(e.byFingerprint[probe.key.fingerprint()], e.byFingerprint[""]) {
 		if o.Attributes.Class() != probe.key.Attributes.Class() || !o.is(ck.CKO_SECRET_KEY) && o.fingerprint() != probe.key.fingerprint() {
 			continue
@@ -37,16 +37,31 @@ func (e Earlier) has(ctx context.Context, original Object, probe party) (bool, e
 		if o.is(ck.CKO_SECRET_KEY) {
 			if _, err := prove(ctx, party{probe.Side, o}, probe); errors.Is(err, errProofFailed) {
 				continue
+			} else if _, ok := errors.AsType[*Obstacle](err); ok {
+				doubt = obstacle("no-proof", "A key with this label and id is here, but allows no use by which to compare it. If it is another key, rename it.")
+				continue
 			} else if err != nil {
 				return false, err
 			}
 		}
-		if !o.limits().Matches(original.limits()) {
-			return false, errWider
+		if !o.isWiderThan(original) {
+			return true, nil
 		}
-		return true, nil
+		doubt = errWider
 	}
-	return false, nil
+	return false, doubt
+}
+
+func (o Object) isWiderThan(original Object) bool {
+	limits := original.limits()
+	allowed := slices.Collect(slices.Chunk(limits[ck.CKA_ALLOWED_MECHANISMS], ck.NumberSize))
+	for m := range slices.Chunk(o.Attributes[ck.CKA_ALLOWED_MECHANISMS], ck.NumberSize) {
+		if len(allowed) > 0 && !slices.ContainsFunc(allowed, func(a []byte) bool { return slices.Equal(a, m) }) {
+			return true
+		}
+		delete(limits, ck.CKA_ALLOWED_MECHANISMS)
+	}
+	return !o.limits().Matches(limits)
 }
 
 // limits returns the attributes that restrict a secret or private key, and only those.
@@ -64,8 +79,10 @@ func (o Object) limits() ck.Template {
 			limits[a] = yes
 		}
 	}
-	if allowed := t[ck.CKA_ALLOWED_MECHANISMS]; len(allowed) > 0 {
-		limits[ck.CKA_ALLOWED_MECHANISMS] = allowed
+	for a, value := range t.Only(ck.CKA_ALLOWED_MECHANISMS, ck.CKA_WRAP_TEMPLATE, ck.CKA_UNWRAP_TEMPLATE) {
+		if len(value) > 0 {
+			limits[a] = value
+		}
 	}
 	return limits
 }
@@ -74,7 +91,7 @@ func (o Object) limits() ck.Template {
 type name struct {
 	class     ck.Class
 	label, id string
-	uses      string // only where the source has several objects with the rest
+	uses      string // only where the source has the same key twice under this name
 }
 
 func (o Object) name() name {
@@ -84,13 +101,18 @@ func (o Object) name() name {
 // Match returns an Earlier for each object of a source token. A program that searches by label or
 // id must not find another key than at the source, so objects of the target can be in the way.
 func Match(source, target []Object) []Earlier {
-	namesakes := map[name]int{}
+	type twin struct {
+		name
+		fingerprint string
+	}
+	namesakes, twins := map[name]int{}, map[twin]int{}
 	for _, o := range source {
 		namesakes[o.name()]++
+		twins[twin{o.name(), o.fingerprint()}]++
 	}
 	fullName := func(o Object) name {
 		n := o.name()
-		if namesakes[n] > 1 {
+		if o.fingerprint() != "" && twins[twin{n, o.fingerprint()}] > 1 {
 			n.uses = string(o.copyTemplate().Only(ck.Uses...).With(o.limits()).Encode())
 		}
 		return n

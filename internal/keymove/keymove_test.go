@@ -131,6 +131,8 @@ func TestNamesakesAndUnnamedKeysArriveOnceWhereverARunEnds(t *testing.T) {
 	for n := range from.stored {
 		require.Equal(t, append(slices.Repeat([]string{"here"}, n), "copied"), moveFirst(t, n+1, from, to))
 	}
+	to.stored[len(to.stored)-1].Attributes[ck.CKA_SIGN] = no // a restriction must not bring a second copy
+	require.NotContains(t, moveFirst(t, len(from.stored), from, to), "copied")
 }
 
 func TestOneFaultyKeyStopsNoOtherButADeadSourceDoes(t *testing.T) {

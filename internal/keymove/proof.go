@@ -81,7 +81,7 @@ func prove(ctx context.Context, holder, probe party) (string, error) {
 	switch theirs := holder.key.Attributes[ck.CKA_CHECK_VALUE]; {
 	case hasMismatch:
 		return "", errProofFailed
-	case len(theirs) > 0 && bytes.Equal(theirs, probe.key.Attributes[ck.CKA_CHECK_VALUE]):
+	case !errors.Is(first, ck.CKR_DEVICE_ERROR) && len(theirs) > 0 && bytes.Equal(theirs, probe.key.Attributes[ck.CKA_CHECK_VALUE]):
 		return "check value", nil
 	case first != nil:
 		return "", obstacle("no-proof", "The key was not kept, since each proof was refused, the first by %v. If the next run says the same, replace the key.", first)

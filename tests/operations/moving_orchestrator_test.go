@@ -140,7 +140,7 @@ func moveVaults(t *testing.T, c *harness.Cluster, flags ...string) (m movedVault
 func mustPlanTheVaults(t *testing.T, old *oldService, front *hosted.Orchestrator) {
 	old.front.Register("orders", "cloud-object-storage", "bucket:bills")
 	fates, gaps := old.plan(t, "--from-orchestrator", front.URL)
-	require.NotContains(t, gaps, "vaults")
+	require.NotContains(t, gaps, "Vaults")
 	require.NotContains(t, fates, "managed key orders")
 	require.Subset(t, fates, map[string]string{
 		"vault shop": "moves-whole", "keystore london": "moves-whole", "template both": "moves-whole",
@@ -150,7 +150,11 @@ func mustPlanTheVaults(t *testing.T, old *oldService, front *hosted.Orchestrator
 }
 
 func mustLeaveAnotherTeamAlone(t *testing.T, c *harness.Cluster) {
-	runLines(c, "vault create shop", "kms key-ring create shop", "kms key create --name theirs --key-ring shop")
+	runLines(c, "vault create shop", "kms key-ring create shop")
+	_, err := c.KMS(1).CreateAPIKey(t.Context(), client.CreateAPIKeyRequest{Name: "theirs", Grants: []client.Grant{{Role: "Reader", KeyRing: "shop"}}})
+	require.NoError(t, err)
+	require.Contains(t, fmt.Sprint(moveVaults(t, c, "--dry-run").Left), "{orders shared-key-ring}", "the key ring is empty, but has a team")
+	runLines(c, "kms apikey delete theirs --yes", "kms key create --name theirs --key-ring shop")
 	m := moveVaults(t, c)
 	require.Contains(t, fmt.Sprint(m.Left), "{template shop/inside vault} {vault shop name}")
 	require.Contains(t, fmt.Sprint(m.Left), "{orders shared-key-ring}")
