@@ -133,7 +133,7 @@ func (o Object) point() (point []byte) {
 const digestInfo = "\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20"
 
 func bySignature(ctx context.Context, signer, verifier party, m ck.Mechanism) error {
-	digest := sha256.Sum256(append([]byte("tumbler migrate: "), random(32)...)) // so the signature is good for nothing else
+	digest := sha256.Sum256(append([]byte("tumbler-migrate-proof"), random(32)...)) // so the signature is good for nothing else
 	data := digest[:]
 	if mechanism.Name(m.Type) == "CKM_RSA_PKCS" {
 		data = append([]byte(digestInfo), data...)

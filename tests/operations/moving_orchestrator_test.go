@@ -234,7 +234,10 @@ func TestTheOrchestratorMovesIn(t *testing.T) { //nolint:paralleltest // the pub
 
 	runLines(c, "template delete inside --vault shop --yes", "vault update shop --name renamed --dual-control on")
 	runLines(old.Cluster, "kms key delete paused --yes")
-	require.Equal(t, "[{template shop/inside approval} {managed key shop/paused no-root-key}]", fmt.Sprint(moveVaults(t, c).Left))
+	require.Equal(t, "[{template shop/inside edited-vault} {managed key shop/paused no-root-key}]", fmt.Sprint(moveVaults(t, c).Left))
+	shop, err := c.KMS(1).Vaults().List(ctx, url.Values{"name": {"renamed"}})
+	require.NoError(t, err)
+	require.Equal(t, "[{template shop/inside approval} {managed key shop/paused no-root-key}]", fmt.Sprint(moveVaults(t, c, "--trust-vault", shop[0].ID).Left))
 }
 
 func mustHaveTheOldSettings(t *testing.T, c *harness.Cluster) {
