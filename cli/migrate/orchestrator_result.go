@@ -31,12 +31,13 @@ type copiedRecord struct {
 
 func (r *orchestratorResult) print(i *command.Invocation, assets []asset) error {
 	for _, a := range assets {
-		switch {
-		case a.Fate == staysBehind:
+		switch a.Fate {
+		case movesWhole, usedByCloud: // Copies and RootKeys have them
+		case staysBehind:
 			r.Left = append(r.Left, bulk.LeftKey{ID: a.ID, Name: "managed key " + a.path(), Reason: "no-root-key", Advice: a.Advice})
-		case a.Fate == mustReplace:
+		case mustReplace:
 			r.NotCopied = append(r.NotCopied, a)
-		case a.Fate == movesByBridge:
+		case movesByBridge:
 			r.ManagedKeys = append(r.ManagedKeys, a)
 		}
 	}

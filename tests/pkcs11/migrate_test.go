@@ -62,7 +62,8 @@ func (s *suite) testMigrate(t *testing.T) {
 			defer failOnPanic(t)
 			m := shared
 			m.env = s.newEnv(t)
-			m.dir = must(os.MkdirTemp(dir, name)) // a later check reads the new blobs
+			m.dir = filepath.Join(dir, name) // a later check reads the new blobs
+			require.NoError(t, os.Mkdir(m.dir, 0o700))
 			check(&m)
 			done = append(done, &m)
 		})
