@@ -149,7 +149,8 @@ func TestIBMClientErrors(t *testing.T) {
 	}
 }
 
-// TestIBMClientSurprises shows two effects of IBM's client that docs/use/api-v2.md warns of.
+// TestIBMClientSurprises shows two effects of IBM's client that docs/use/programs/go-client.md
+// warns of.
 func TestIBMClientSurprises(t *testing.T) {
 	s := newTestServer(t)
 	c, id := s.ibmClient(s.secret(kms.RoleManager)), uuid.New()

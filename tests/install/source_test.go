@@ -95,10 +95,20 @@ func TestAnotherModuleImportsTheClient(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(u.home, "shop/main.go"), []byte(example), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	// The tutorial shares this module and this cluster.
+	tutorial, err := os.ReadFile(filepath.Join(root, "docs/use/tutorial.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	block := func(heading, language string) string {
+		return find(t, string(tutorial), "(?s)^## "+heading+"\n.*?^```"+language+"\n(.*?)^```")
+	}
+	u.expect("mkdir shop/envelope; cat >shop/envelope/main.go <<'END'\n" + block("Write the program", "go") + "END\n")
 	// The module cache is a new one, which takes other modules from the usual one. The short form
 	// builds with the settings of the tests, so that most packages are compiled already.
 	settings := level.Pick(fmt.Sprintf(`GOEXPERIMENT=%q GOFLAGS="$GOFLAGS -modcacherw -trimpath"`, os.Getenv("GOEXPERIMENT")), "GOFLAGS='-modcacherw -trimpath'")
 	u.expect(`export GIT_CONFIG_GLOBAL="$PWD/gitconfig" GOPROXY="file://$(go env GOMODCACHE)/cache/download,$(go env GOPROXY)"
-		export GOMODCACHE="$PWD/modules" ` + settings + "; cd shop; " + commands + "go build")
-	u.expect("rm -rf clone; "+startCluster+"shop/shop", "^a data key$")
+		export GOMODCACHE="$PWD/modules" ` + settings + "; cd shop; " + commands + "go build; " + block("Write the program", "sh"))
+	u.expect("rm -rf clone; "+startCluster+"shop/shop; cd shop; "+block("Encrypt a file", "sh")+block("Replace the master key", "sh"),
+		"^a data key$", "^Master key rotation successful", "^Meet at noon.$")
 }
