@@ -30,8 +30,8 @@ func orchestratorCommand(s command.Streams) *urfave.Command {
 			"   tumbler migrate orchestrator --credentials shop/frankfurt=accessKeys.csv",
 		Flags: oldServiceFlags(append(orchestratorPlanFlags(),
 			command.ListFlag("credentials", "`KEYSTORE=FILE` with the credentials of a keystore, which is VAULT/NAME or its old id"),
-			command.ListFlag("trust-vault", "`ID` of a vault here that may get keystores although it was edited"),
-			command.BoolFlag("share-key-rings", "also use key rings that have other keys here"),
+			command.ListFlag("trust-vault", "`ID` of a vault here that may get keystores and templates although it was edited"),
+			command.BoolFlag("share-key-rings", "also use key rings that have other keys or roles here"),
 			command.BoolFlag("no-bridge", "do not switch the bridge on"),
 			command.BoolFlag("dry-run", "list what would be copied and what cannot be, and change nothing"),
 		)...),
@@ -155,7 +155,7 @@ func (m *orchestratorMove) readCluster(ctx context.Context, i *command.Invocatio
 			trusted[v.ID] = v.Entry
 		} else {
 			m.doubts[v.ID] = bulk.Reason{Code: "edited-vault", Advice: fmt.Sprintf("The vault %q was edited here, so another team may have marked it as the copy. "+
-				"If its users may have these keystores, give --trust-vault %s.", v.Name, v.ID)}
+				"If its users may have these keystores and templates, give --trust-vault %s.", v.Name, v.ID)}
 		}
 	}
 	for _, t := range templates {

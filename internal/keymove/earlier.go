@@ -13,6 +13,7 @@ import (
 // none. No journal says what was copied, so a restore of the target needs no special care.
 type Earlier struct {
 	byFingerprint map[string][]Object
+	hasNamesakes  bool      // at the source. One of them may be the same key with other uses
 	isComplete    bool      // the target has as many objects with this name as the source
 	conflict      *Obstacle // why the target must not get a further one
 }
@@ -44,10 +45,14 @@ func (e Earlier) has(ctx context.Context, original Object, probe party) (_ bool,
 				return false, err
 			}
 		}
-		if !o.isWiderThan(original) {
+		switch isWider := o.isWiderThan(original); {
+		case e.hasNamesakes && (isWider || original.isWiderThan(o)):
+			doubt = errTwin
+		case isWider:
+			doubt = errWider
+		default:
 			return true, nil
 		}
-		doubt = errWider
 	}
 	return false, doubt
 }
@@ -64,18 +69,15 @@ func (o Object) isWiderThan(original Object) bool {
 	return !o.limits().Matches(limits)
 }
 
-// limits returns the attributes that restrict a secret or private key, and only those.
+// limits returns the attributes that restrict a key, and only those.
 func (o Object) limits() ck.Template {
-	if !o.isHidden() {
-		return nil
-	}
 	t := o.copyTemplate()
 	limits := t.Only(ck.Uses...)
 	maps.DeleteFunc(limits, func(use ck.Attribute, _ []byte) bool { return t.Is(use) })
 	for a, isSet := range map[ck.Attribute]bool{
 		ck.CKA_SENSITIVE: !t.IsFalse(ck.CKA_SENSITIVE), ck.CKA_PRIVATE: o.Blob == nil && !t.IsFalse(ck.CKA_PRIVATE), ck.CKA_ALWAYS_AUTHENTICATE: t.Is(ck.CKA_ALWAYS_AUTHENTICATE),
 	} {
-		if isSet {
+		if isSet && o.isHidden() {
 			limits[a] = yes
 		}
 	}
@@ -91,7 +93,6 @@ func (o Object) limits() ck.Template {
 type name struct {
 	class     ck.Class
 	label, id string
-	uses      string // only where the source has the same key twice under this name
 }
 
 func (o Object) name() name {
@@ -101,37 +102,25 @@ func (o Object) name() name {
 // Match returns an Earlier for each object of a source token. A program that searches by label or
 // id must not find another key than at the source, so objects of the target can be in the way.
 func Match(source, target []Object) []Earlier {
-	type twin struct {
-		name
-		fingerprint string
-	}
-	namesakes, twins := map[name]int{}, map[twin]int{}
+	namesakes := map[name]int{}
 	for _, o := range source {
 		namesakes[o.name()]++
-		twins[twin{o.name(), o.fingerprint()}]++
-	}
-	fullName := func(o Object) name {
-		n := o.name()
-		if o.fingerprint() != "" && twins[twin{n, o.fingerprint()}] > 1 {
-			n.uses = string(o.copyTemplate().Only(ck.Uses...).With(o.limits()).Encode())
-		}
-		return n
 	}
 	copies, count, strangers := map[name]map[string][]Object{}, map[name]int{}, map[name]bool{}
 	for _, o := range target {
-		n := fullName(o)
+		n := o.name()
 		if copies[n] == nil {
 			copies[n] = map[string][]Object{}
 		}
 		copies[n][o.fingerprint()] = append(copies[n][o.fingerprint()], o)
-		if count[o.name()]++; namesakes[o.name()] == 0 {
+		if count[n]++; namesakes[n] == 0 {
 			strangers[name{class: n.class, label: n.label}], strangers[name{class: n.class, id: n.id}] = n.label != "", n.id != ""
 		}
 	}
 	all := make([]Earlier, len(source))
 	for at, o := range source {
 		n := o.name()
-		all[at] = Earlier{byFingerprint: copies[fullName(o)], isComplete: count[n] >= namesakes[n]}
+		all[at] = Earlier{byFingerprint: copies[n], hasNamesakes: namesakes[n] > 1, isComplete: count[n] >= namesakes[n]}
 		if all[at].isComplete && n.label+n.id != "" || strangers[name{class: n.class, label: n.label}] || strangers[name{class: n.class, id: n.id}] {
 			all[at].conflict = errNameTaken
 		}
@@ -140,6 +129,8 @@ func Match(source, target []Object) []Earlier {
 }
 
 var (
+	errTwin = obstacle("other-uses", "The key is here under this label and id, with other uses. If you have restricted it, nothing is missing. "+
+		"If the source has it twice, destroy the copy, and run the command again.")
 	errWider     = obstacle("wider", "The key is here already, but allows more than its original. Restrict or destroy the copy, and run the command again.")
 	errNameTaken = obstacle("different", "Another object of this class has the label or the id here. Rename that one, or move into an empty token.")
 )

@@ -124,7 +124,7 @@ func TestNamesakesAndUnnamedKeysArriveOnceWhereverARunEnds(t *testing.T) {
 	from, to, value := newMemory(), newMemory(), random(32)
 	for _, label := range []string{"twin", ""} {
 		from.add(label, value, ck.CKA_SIGN)
-		from.add(label, value, ck.CKA_SIGN, ck.CKA_VERIFY)
+		from.add(label, random(32), ck.CKA_SIGN, ck.CKA_VERIFY)
 		from.add(label, random(32), ck.CKA_SIGN)
 	}
 	to.add("", random(32), ck.CKA_SIGN)
@@ -133,6 +133,18 @@ func TestNamesakesAndUnnamedKeysArriveOnceWhereverARunEnds(t *testing.T) {
 	}
 	to.stored[len(to.stored)-1].Attributes[ck.CKA_SIGN] = no // a restriction must not bring a second copy
 	require.NotContains(t, moveFirst(t, len(from.stored), from, to), "copied")
+}
+
+func TestTheSameKeyWithOtherUsesIsNeverMissedSilently(t *testing.T) {
+	from, interrupted, whole, value := newMemory(), newMemory(), newMemory(), random(32)
+	from.add("", value, ck.CKA_SIGN)
+	from.add("", value, ck.CKA_SIGN, ck.CKA_VERIFY)
+	moveFirst(t, 1, from, interrupted)
+	require.Equal(t, []string{"here", "other-uses"}, moveFirst(t, 2, from, interrupted))
+	require.Equal(t, []string{"copied", "copied"}, moveFirst(t, 2, from, whole))
+	require.Equal(t, []string{"here", "here"}, moveFirst(t, 2, from, whole))
+	whole.stored[1].Attributes[ck.CKA_SIGN] = no
+	require.Equal(t, []string{"here", "other-uses"}, moveFirst(t, 2, from, whole))
 }
 
 func TestOneFaultyKeyStopsNoOtherButADeadSourceDoes(t *testing.T) {
