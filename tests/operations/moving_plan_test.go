@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -28,6 +29,7 @@ func (o *oldService) planCommand(t *testing.T, flags ...string) *exec.Cmd {
 func (o *oldService) plan(t *testing.T, flags ...string) (fates map[string]string, gaps string) {
 	out, err := o.planCommand(t, flags...).Output()
 	require.Equal(t, strings.Contains(string(out), `"failed": true`), err != nil, "%v: %s", err, out)
+	require.Equal(t, slices.Contains(flags, o.Path("shop.key")), err != nil, "only the API key for one key ring fails: %s", out)
 	var plan struct {
 		Assets []struct{ Kind, Name, Fate string }
 		Gaps   []struct{ What, Why string }
