@@ -13,12 +13,13 @@ import (
 // none. No journal says what was copied, so a restore of the target needs no special care.
 type Earlier struct {
 	byFingerprint map[string][]Object
-	hasNamesakes  bool      // at the source. One of them may be the same key with other uses
+	hasNamesakes  bool      // other objects of the source have the same class, label and id
 	isComplete    bool      // the target has as many objects with this name as the source
 	conflict      *Obstacle // why the target must not get a further one
 }
 
-// fingerprint tells most objects of a Tumbler apart. A secret key's has three bytes, or none.
+// fingerprint returns a public value that identifies an object of the target. For a secret key it
+// is the check value, which may be missing, and which other keys may share.
 func (o Object) fingerprint() string {
 	switch {
 	case o.is(ck.CKO_SECRET_KEY):

@@ -20,7 +20,7 @@ type Mover struct {
 	DropTemplates bool
 
 	ways    []way    // the best first
-	refused []string // why there are no more
+	refused []string // why each other way has failed
 	atClose []func()
 }
 

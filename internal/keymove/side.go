@@ -64,7 +64,7 @@ type Side struct {
 	device
 	isTarget bool
 	offered  []uint64 // mechanisms
-	lacked   sync.Map // classes and attributes: see read
+	lacked   sync.Map // the attributes that were missing from some object, by class
 }
 
 // ErrBusy marks an error after which a call waits, and is repeated.
@@ -75,7 +75,7 @@ const (
 	maxFaultTime = 10 * time.Second // for a source that answers CKR_DEVICE_ERROR, which may be its rate limit
 )
 
-// A refusal is an error that says nothing about other calls. Any other error ends the move.
+// A refusal is an error that concerns only one call. Any other error ends the move.
 type refusal struct {
 	error
 	byTarget bool
