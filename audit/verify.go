@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // Problem is an error that says what is wrong with a file.

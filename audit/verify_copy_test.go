@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // collect writes the log of a node with two files. It returns their paths, and the lines that

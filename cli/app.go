@@ -42,7 +42,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/cli/setup"
 	"tumbler/cli/tke"
-	"tumbler/internal/format0"
+	"tumbler/internal/command/format0"
 )
 
 // Main runs a command and returns the exit code. args[0] is the name of the program.

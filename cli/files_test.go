@@ -23,7 +23,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/signing"
 	"tumbler/cli/workstation"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	moduleclient "tumbler/pkcs11/client"
 	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/fixtures/level"

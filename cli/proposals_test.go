@@ -11,7 +11,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 	"tumbler/tests/testcluster"
 )
 

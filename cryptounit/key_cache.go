@@ -8,7 +8,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // A keyCache has two generations of at most keysPerGeneration keys. A key that is used moves to the

@@ -6,7 +6,7 @@ import (
 	"crypto/rsa"
 	"errors"
 
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // GenerateTransitKey returns the material of a new version of a key, for blobs with UseTransit. It

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // Limits of the proposals in the state.

@@ -14,7 +14,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 	"github.com/hashicorp/go-hclog"
 
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 )
 
 // FindCommands returns each encoded command that is anywhere in data, with its request.

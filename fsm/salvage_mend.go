@@ -9,7 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/hashicorp/raft"
 
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 )
 
 // Mending is what MendSalvaged needs.

@@ -11,7 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"tumbler/cryptounit/order"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 )
 
 // A state with holes becomes sound in two steps. A rescue calls Salvage, and a restore calls

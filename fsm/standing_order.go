@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // StandingOrder is the record of the last standing order, under which the master key rotates

@@ -19,7 +19,7 @@ import (
 
 	"tumbler/failpoint"
 	"tumbler/fsm/pacing"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 )
 
 // Config configures a Store.

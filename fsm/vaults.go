@@ -29,7 +29,7 @@ const (
 	KindObject RecordKind = 8 // its Vault is a token, and its Name is its id. If it has a blob, that is the EP11 key with its id
 	KindSubkey RecordKind = 9 // see SubkeyName. It is in no vault. The key is the system internal key with its id
 
-	// Package kmipstore stores a KMIP adapter like a vault. These kinds need KMIPLevel.
+	// Package kmip stores a KMIP adapter like a vault. These kinds need KMIPLevel.
 	KindKMIPAdapter     RecordKind = 10
 	KindKMIPCertificate RecordKind = 11 // of a client. Its Vault is an adapter
 	KindKMIPObject      RecordKind = 12 // its Vault is an adapter, and its Name ends with its id
@@ -62,7 +62,7 @@ const MaxVaultRecordSize = 100 << 10
 //   - for package orchestrator: a vault, a keystore, a template, a managed key, a change that waits
 //     for approval, or the lease of the node that distributes keys;
 //   - for package ep11: a PKCS #11 token, an object in a token, or an EP11 subkey;
-//   - for package kmipstore: a KMIP adapter, the certificate of a client, or an object.
+//   - for internal/service/kmip: a KMIP adapter, the certificate of a client, or an object.
 //
 // ChangeVaults is the command that writes all of them.
 //

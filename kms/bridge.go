@@ -11,7 +11,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )

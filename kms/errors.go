@@ -8,7 +8,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Code names the reason why a call was rejected, for programs. Codes are those of IBM's interface,

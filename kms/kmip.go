@@ -8,7 +8,7 @@ import (
 	"tumbler/fsm"
 )
 
-// This file has what package kmipstore needs from a Call, and what adapters need from root keys.
+// This file has what internal/service/kmip needs from a Call, and what adapters need from root keys.
 
 // ErrKeyInUse means that a KMIP adapter needs a root key, or one of its old versions.
 var ErrKeyInUse = &Error{Code: "KEY_USED_BY_KMIP_ERR"}

@@ -14,7 +14,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 )
 
 // maxOldCiphertext is the largest ciphertext of an old service, in bytes. It has room for

@@ -217,7 +217,7 @@ const (
 	ActionDeleteObject  Action = "pkcs11.objects.delete"
 )
 
-// Actions of package kmipstore that need a role. The operations of KMIP's clients need none.
+// Actions of internal/service/kmip that need a role. The operations of KMIP's clients need none.
 const (
 	ActionReadKMIP              Action = "kmip.adapters.read" // lists or reads adapters and certificates, or the metadata of one object
 	ActionListKMIPObjects       Action = "kmip.objects.list"

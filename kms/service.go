@@ -51,7 +51,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/workload"
+	"tumbler/internal/service/workload"
 	"tumbler/keystore/endpoint"
 )
 

@@ -11,7 +11,7 @@ import (
 	"tumbler/fsm"
 )
 
-// Call is a call of package orchestrator, ep11 or kmipstore. It has the same API keys, audit log,
+// Call is a call of package orchestrator, ep11 or kmip. It has the same API keys, audit log,
 // tags and retries as the methods of Service. It is not safe for concurrent use. Each method that
 // uses the crypto unit may replace the view with a newer one.
 type Call struct{ call *call }

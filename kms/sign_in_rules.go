@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	"tumbler/fsm"
-	"tumbler/internal/workload"
+	"tumbler/internal/service/workload"
 )
 
 // maxIssuers is small, since each TLS handshake reads all issuers.

@@ -12,7 +12,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Limits of a Batch, in bytes of data, context and additional data. A request has room for the

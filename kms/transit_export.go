@@ -8,7 +8,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Three things must agree before a transit key leaves the crypto units: the flag in its blobs,

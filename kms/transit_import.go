@@ -9,7 +9,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // ImportedMaterial is a version of a transit key that a program brings.

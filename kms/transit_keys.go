@@ -11,7 +11,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // TransitKey is a key as the transit interface shows it. Key.Metadata.Transit has its settings.

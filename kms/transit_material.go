@@ -13,7 +13,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Besides root keys and standard keys there are two kinds, which have versions, states, aliases and

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // takeAll takes all slots until the test ends, and returns the context of a caller who has left.

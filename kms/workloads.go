@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/service/workload"
 	"tumbler/internal/textfile"
-	"tumbler/internal/workload"
 )
 
 // Workload is what a program shows to sign in without a secret of its own.

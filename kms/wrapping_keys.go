@@ -7,7 +7,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Whoever has seen the ciphertext of an import can send it again. So each key ring has its own

@@ -7,7 +7,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cluster"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/kms"
 )
 

@@ -14,8 +14,8 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/findings"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
+	"tumbler/internal/service/findings"
 	"tumbler/orchestrator"
 	"tumbler/quiet"
 )

@@ -9,7 +9,7 @@ import (
 	"tumbler/backup"
 	"tumbler/backup/schedule"
 	"tumbler/fsm"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
 )
 
 // incrementSource implements increment.Source. It needs no majority: the store has only committed

@@ -13,7 +13,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 )
 
 // backupJudge implements schedule.Judge.

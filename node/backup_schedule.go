@@ -17,7 +17,7 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"tumbler/backup/schedule"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/keystore/endpoint"
 	"tumbler/label"
 )

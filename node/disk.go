@@ -17,7 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/durable"
 	"tumbler/failpoint"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 	"tumbler/node/internal/sealing"
 	"tumbler/overload"
 )

@@ -14,7 +14,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/cluster"
-	"tumbler/internal/intake"
+	"tumbler/internal/operation/intake"
 )
 
 // takeKeysTimeout is how long another node may need for one batch.

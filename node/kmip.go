@@ -11,7 +11,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cluster/tap"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"
 	"tumbler/quiet"

@@ -8,7 +8,7 @@ import (
 	"tumbler/api/admin"
 	"tumbler/backup"
 	"tumbler/fsm"
-	"tumbler/internal/exposure"
+	"tumbler/internal/operation/exposure"
 )
 
 // This file tells the state about the first verified backup after everything that an intruder

@@ -13,7 +13,7 @@ import (
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // proposalPatience is how long a step may fail before the status says why. A new node needs a

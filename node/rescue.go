@@ -22,8 +22,8 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/durable"
 	"tumbler/fsm"
-	"tumbler/internal/rescue"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
+	"tumbler/internal/operation/rescue"
 )
 
 // rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that

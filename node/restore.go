@@ -20,8 +20,8 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/fsm"
-	"tumbler/internal/increment"
-	"tumbler/internal/rescue"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/operation/rescue"
 	"tumbler/node/internal/clock"
 )
 

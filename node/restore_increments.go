@@ -14,8 +14,8 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/increment"
-	"tumbler/internal/rescue"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/operation/rescue"
 	"tumbler/label"
 )
 

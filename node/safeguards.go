@@ -14,7 +14,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/safeguard"
+	"tumbler/internal/operation/safeguard"
 	"tumbler/node/internal/auditsink"
 )
 

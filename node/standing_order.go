@@ -11,7 +11,7 @@ import (
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/standing"
+	"tumbler/internal/operation/standing"
 	"tumbler/quiet"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 )
 
 const (

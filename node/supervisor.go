@@ -19,7 +19,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/salvage"
+	"tumbler/internal/format/salvage"
 	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
 )

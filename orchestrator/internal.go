@@ -12,7 +12,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/findings"
+	"tumbler/internal/service/findings"
 	"tumbler/keystore"
 	"tumbler/kms"
 )

@@ -12,7 +12,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // ProposalVerifier checks the signatures and times in a command, on the leader, before the command

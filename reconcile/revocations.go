@@ -8,7 +8,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/revocation"
+	"tumbler/internal/operation/revocation"
 )
 
 // checkRevocationSignature returns an error unless the owner of the certificate, a CA of this node,

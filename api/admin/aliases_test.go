@@ -14,7 +14,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/fieldalias"
+	"tumbler/internal/format/fieldalias"
 )
 
 func TestAnOldPathIsItsSuccessor(t *testing.T) {

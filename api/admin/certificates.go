@@ -12,7 +12,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/revocation"
+	"tumbler/internal/operation/revocation"
 	"tumbler/overload"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/fsm"
-	"tumbler/internal/exposure"
+	"tumbler/internal/operation/exposure"
 )
 
 // exposed lists what is to be renewed after a break-in.

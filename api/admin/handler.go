@@ -13,7 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
-	"tumbler/internal/fieldalias"
+	"tumbler/internal/format/fieldalias"
 	"tumbler/overload"
 	"tumbler/strictjson"
 )

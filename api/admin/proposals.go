@@ -11,7 +11,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 func (s *Server) proposals(ctx context.Context, _ request) (out client.Proposals, err error) {

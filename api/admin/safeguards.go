@@ -8,7 +8,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/fsm"
-	"tumbler/internal/safeguard"
+	"tumbler/internal/operation/safeguard"
 )
 
 // Margin returns how many more failures the cluster can take, or nil if it serves no keys.

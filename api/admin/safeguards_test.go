@@ -12,7 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/safeguard"
+	"tumbler/internal/operation/safeguard"
 	"tumbler/tests/testcluster"
 )
 

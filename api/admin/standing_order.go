@@ -9,8 +9,8 @@ import (
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/safeguard"
-	"tumbler/internal/standing"
+	"tumbler/internal/operation/safeguard"
+	"tumbler/internal/operation/standing"
 )
 
 // addStandingOrder adds the last standing order to a status, and a warning if a rotation is late.

@@ -11,8 +11,8 @@ import (
 
 	"tumbler/api/internal/call"
 	"tumbler/audit"
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"
 )

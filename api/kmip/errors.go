@@ -2,7 +2,7 @@ package kmip
 
 import (
 	"tumbler/api/internal/call"
-	"tumbler/internal/kmipstore"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 )
 

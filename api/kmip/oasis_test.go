@@ -17,8 +17,8 @@ import (
 	_ "github.com/ovh/kmip-go/payloads" // registers the operations
 	ovhttlv "github.com/ovh/kmip-go/ttlv"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 )
 
 // TestTheCasesOfOASISPass runs the test cases of the profiles of KMIP 1.4, from the files in the
@@ -149,7 +149,7 @@ func (c *oasisCase) compareFields(got, want ttlv.Item) string {
 		got.Items, want.Items = got.Items[:1], want.Items[:1]
 	}
 	if want.Has(ttlv.VendorIdentification) {
-		const template kmipstore.ObjectType = 6 // deprecated since KMIP 1.3, and no case uses one
+		const template kmip.ObjectType = 6 // deprecated since KMIP 1.3, and no case uses one
 		want.Items = slices.DeleteFunc(want.Items, ttlv.Enum(ttlv.ObjectType, template).Equal)
 		got.Items = slices.DeleteFunc(got.Items, func(f ttlv.Item) bool {
 			return f.Type == ttlv.TypeEnumeration && !slices.ContainsFunc(want.Items, f.Equal)

@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	kc "tumbler/tests/fixtures/kmipclient"
 )
 

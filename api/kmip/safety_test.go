@@ -14,8 +14,8 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	kc "tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/testcluster"

@@ -1,4 +1,4 @@
-// Package kmip serves KMIP 1.0 to 1.4: TTLV over TLS. It reads messages, has package kmipstore do
+// Package kmip serves KMIP 1.0 to 1.4: TTLV over TLS. It reads messages, has internal/service/kmip do
 // their operations, and writes the responses.
 //
 // It promises:
@@ -20,8 +20,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/audit"
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"
 )

@@ -12,8 +12,8 @@ import (
 
 	"tumbler/api/kmip"
 	"tumbler/audit/audittest"
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	kc "tumbler/tests/fixtures/kmipclient"
 )

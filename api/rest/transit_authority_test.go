@@ -11,7 +11,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"

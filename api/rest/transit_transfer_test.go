@@ -14,7 +14,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/level"
 )

@@ -13,7 +13,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/kms"
 )
 

@@ -11,7 +11,7 @@ import (
 	"tumbler/api/web"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/kms"
 	"tumbler/tests/testcluster"
 )

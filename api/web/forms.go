@@ -17,7 +17,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
-	"tumbler/internal/kmipstore"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )
@@ -351,7 +351,7 @@ type rejectedFormPage struct {
 // failForm answers a form that failed with the same form and the reason. Sent again, the form
 // changes nothing twice. If the form cannot help, failForm calls fail.
 func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err error) {
-	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, orchestrator.ErrNotFound, kmipstore.ErrNotFound}
+	hopeless := []error{kms.ErrUnauthorized, kms.ErrTokenExpired, kms.ErrNetworkNotAllowed, orchestrator.ErrNotFound, kmip.ErrNotFound}
 	route, key := s.formRoutes[name], r.PathValue("key")
 	if name != "create-api-key" && name != "create-adapter" { // there the caller has typed the key
 		hopeless = append(hopeless, kms.ErrKeyNotFound)

@@ -11,7 +11,7 @@ import (
 
 	"tumbler/api/web/theme"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/label"
 )

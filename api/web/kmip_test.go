@@ -15,8 +15,8 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/testcluster"
@@ -41,14 +41,14 @@ func newAdapter(t *testing.T) testAdapter {
 }
 
 // try does an operation as the client.
-func (a testAdapter) try(operation kmipstore.Operation, payload ...ttlv.Item) (ttlv.Item, error) {
+func (a testAdapter) try(operation kmip.Operation, payload ...ttlv.Item) (ttlv.Item, error) {
 	ctx := audit.WithCall(a.t.Context(), a.audit.Begin("test", "", ""))
-	return kmipstore.New(a.service).Do(ctx, kms.Caller{}, kmipstore.NewClient(a.identity.Leaf), kmipstore.Request{Operation: operation,
-		Payload: ttlv.Structure(ttlv.RequestPayload, payload...), Minor: kmipstore.LatestMinor, Room: 1 << 20, Placeholder: new(string)})
+	return kmip.New(a.service).Do(ctx, kms.Caller{}, kmip.NewClient(a.identity.Leaf), kmip.Request{Operation: operation,
+		Payload: ttlv.Structure(ttlv.RequestPayload, payload...), Minor: kmip.LatestMinor, Room: 1 << 20, Placeholder: new(string)})
 }
 
 // do does an operation that must succeed, and returns the id in its response.
-func (a testAdapter) do(operation kmipstore.Operation, payload ...ttlv.Item) string {
+func (a testAdapter) do(operation kmip.Operation, payload ...ttlv.Item) string {
 	a.t.Helper()
 	response, err := a.try(operation, payload...)
 	if err != nil {
@@ -58,12 +58,12 @@ func (a testAdapter) do(operation kmipstore.Operation, payload ...ttlv.Item) str
 }
 
 func (a testAdapter) create(name string) string {
-	return a.do(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name(name))...)
+	return a.do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name(name))...)
 }
 
 func (a testAdapter) revokeAndDestroy(id string, reason uint32) {
-	a.do(kmipstore.Revoke, kmipclient.ID(id), ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, reason)))
-	a.do(kmipstore.Destroy, kmipclient.ID(id))
+	a.do(kmip.Revoke, kmipclient.ID(id), ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, reason)))
+	a.do(kmip.Destroy, kmipclient.ID(id))
 }
 
 const keyCompromise, superseded = 2, 5
@@ -100,7 +100,7 @@ func TestKMIPClients(t *testing.T) {
 	b.send(p, "/certificates/delete", "confirm", "short").wantRejected(t, http.StatusBadRequest, "not the name of the certificate")
 	a.create("key")
 	b.send(p, "/certificates/delete", "confirm", "db").wantNot(t, "&lt;db")
-	if _, err := a.try(kmipstore.Locate); err == nil {
+	if _, err := a.try(kmip.Locate); err == nil {
 		t.Error("the client can still call")
 	}
 
@@ -119,7 +119,7 @@ func TestKMIPObjectsAreListed(t *testing.T) {
 	a := newAdapter(t)
 	b := a.manager
 	name := " <b>\u202e\n\xff" + strings.Repeat("x", 500)
-	a.do(kmipstore.Register, kmipclient.NewSecret([]byte("its value"), kmipclient.Name(name))...)
+	a.do(kmip.Register, kmipclient.NewSecret([]byte("its value"), kmipclient.Name(name))...)
 	p := b.get(a.path)
 	p.want(t, "orders has one object", `<bdi> &lt;b&gt;\u202e\n\xff`+strings.Repeat("x", 48)+"…</bdi>", "Secret Data", "Pre-Active")
 	p.wantNot(t, "its value", "<b>", strings.Repeat("x", 49))
@@ -136,7 +136,7 @@ func TestKMIPObjectsAreListed(t *testing.T) {
 	b.get("/ui/").want(t, "All three crypto units hold the same master key", `title="KMIP objects">27<`, "KMIP clients work as always")
 
 	for _, id := range ids {
-		a.do(kmipstore.Destroy, kmipclient.ID(id))
+		a.do(kmip.Destroy, kmipclient.ID(id))
 	}
 	p = b.follow(b.get(a.path), "Destroyed: 26")
 	p.want(t, "orders has one object", "25 objects on this page", ">key-1<", "by db")
@@ -170,7 +170,7 @@ func TestKMIPObjectsAreRestoredAndDeleted(t *testing.T) {
 	p.want(t, "orders has no objects", ">Compromised<", "cannot become active")
 	p.wantNot(t, `name="activate"`)
 
-	a.do(kmipstore.Get, kmipclient.ID(a.create("read")))
+	a.do(kmip.Get, kmipclient.ID(a.create("read")))
 	remove := a.path + "/delete"
 	b.send(p, remove, "confirm", "other").wantRejected(t, http.StatusBadRequest, "not the name of the adapter")
 	inUse := b.send(p, remove, "confirm", "orders")

@@ -21,8 +21,8 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/certificate"
+	"tumbler/internal/service/workload"
 	"tumbler/internal/textfile"
-	"tumbler/internal/workload"
 	"tumbler/kms"
 	"tumbler/overload"
 )

@@ -22,7 +22,7 @@ import (
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"

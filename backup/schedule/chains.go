@@ -14,8 +14,8 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/beat"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 )
 
 // A chain is long when it has maxChainLength increments, or as many bytes as its backup and at

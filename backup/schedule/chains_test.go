@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
 )
 
 // changingNode gives a busyNode increments of a size.

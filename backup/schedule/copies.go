@@ -16,7 +16,7 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/beat"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // BucketConfig says where the further copies go.

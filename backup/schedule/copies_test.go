@@ -21,7 +21,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/backup"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"

@@ -17,7 +17,7 @@ import (
 	"tumbler/backup"
 	"tumbler/durable"
 	"tumbler/failpoint"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // directory has the backups of one crypto unit. Other nodes and people may use the same directory.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"tumbler/backup"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // Kept is a backup in the directory or in the bucket, whoever has put it there.

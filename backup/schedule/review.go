@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"tumbler/backup"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // confirm lets the newest backups in the directory count that are intact and of this history, and

@@ -34,8 +34,8 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/beat"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 )
 
 // Config configures a Schedule.

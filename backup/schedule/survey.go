@@ -13,8 +13,8 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/beat"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 )
 
 // A chainVerdict is the result of the last look at a chain. It is zero if that look is still due.

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 func (c *copier) tidyAndReport(ctx context.Context, b *bucket.Bucket, unit string, wanted []entry) {

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 )
 
 // A Judge tells a schedule whether a backup of its crypto unit can be trusted.

@@ -10,7 +10,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 )
 
 // followPause is the time between two requests of --follow. Each request has an entry in the log.

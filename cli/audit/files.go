@@ -9,8 +9,8 @@ import (
 
 	"tumbler/audit"
 	"tumbler/cli/command"
-	"tumbler/internal/auditcopy"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/format/auditcopy"
+	"tumbler/internal/operation/auditsearch"
 )
 
 // entry is a line of a node's log.

@@ -11,7 +11,7 @@ import (
 	"unicode"
 
 	"tumbler/cli/command"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 )
 
 const wideRow = "%-20s   %-4v   %-24s   %-38s   %-36s   %-28s   %s\n"

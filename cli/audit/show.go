@@ -10,7 +10,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/cli/command"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/internal/spelling"
 )
 

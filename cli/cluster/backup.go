@@ -19,7 +19,7 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signing"
 	"tumbler/durable"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
 )
 
 func backupCommands(s command.Streams) *urfave.Command {

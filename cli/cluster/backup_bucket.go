@@ -16,8 +16,8 @@ import (
 	"tumbler/backup"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 )
 
 const urlHelp = "A backup NAME.tumbler includes its increments in the folder NAME.increments beside it. A directory means the newest backup in it.\n" +

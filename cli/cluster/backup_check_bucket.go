@@ -9,7 +9,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/node"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/fsm"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 	"tumbler/label"
 )
 

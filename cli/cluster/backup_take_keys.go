@@ -17,10 +17,10 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
-	"tumbler/internal/intake"
-	"tumbler/internal/rescue"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/operation/intake"
+	"tumbler/internal/operation/rescue"
+	"tumbler/internal/remote/bucket"
 )
 
 func takeKeysCommand(s command.Streams) *urfave.Command {

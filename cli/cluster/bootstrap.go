@@ -14,7 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/fieldalias"
+	"tumbler/internal/format/fieldalias"
 	"tumbler/internal/textfile"
 )
 

@@ -10,8 +10,8 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/fsm"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 	"tumbler/node"
 )
 

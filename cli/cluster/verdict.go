@@ -9,7 +9,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/safeguard"
+	"tumbler/internal/operation/safeguard"
 )
 
 // The verdicts of `tumbler cluster status`.

@@ -13,7 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/durable"
-	"tumbler/internal/fieldalias"
+	"tumbler/internal/format/fieldalias"
 	"tumbler/label"
 )
 

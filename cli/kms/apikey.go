@@ -15,7 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/fieldalias"
+	"tumbler/internal/format/fieldalias"
 	"tumbler/internal/spelling"
 )
 

@@ -22,7 +22,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cli/command"
 	ck "tumbler/cryptoki"
-	"tumbler/internal/keymove"
+	"tumbler/internal/command/keymove"
 	"tumbler/internal/textfile"
 	moduleclient "tumbler/pkcs11/client"
 )

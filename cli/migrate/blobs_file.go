@@ -19,7 +19,7 @@ import (
 	"tumbler/cli/command"
 	ck "tumbler/cryptoki"
 	"tumbler/durable"
-	"tumbler/internal/keymove"
+	"tumbler/internal/command/keymove"
 	"tumbler/internal/textfile"
 	"tumbler/strictjson"
 )

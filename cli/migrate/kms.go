@@ -12,7 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	service "tumbler/kms"
 )
 

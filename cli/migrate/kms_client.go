@@ -14,7 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 	service "tumbler/kms"

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )

@@ -11,7 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/internal/bulk"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	service "tumbler/kms"
 )
 

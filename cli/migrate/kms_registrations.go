@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"tumbler/api/client"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 )
 
 const moveResourcesFirst = "A cloud service cannot use Tumbler. Give each resource a key of a service that continues, or copy its data elsewhere. " +

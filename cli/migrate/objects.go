@@ -16,7 +16,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
 	"tumbler/cli/internal/grep11port"
-	"tumbler/internal/keymove"
+	"tumbler/internal/command/keymove"
 	moduleclient "tumbler/pkcs11/client"
 )
 

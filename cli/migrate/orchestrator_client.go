@@ -11,7 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore/endpoint"
 	service "tumbler/kms"
 )

@@ -12,7 +12,7 @@ import (
 
 	"tumbler/cli/command"
 	ck "tumbler/cryptoki"
-	"tumbler/internal/keymove"
+	"tumbler/internal/command/keymove"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 const maxVersions = 2000 // of a key in Tumbler

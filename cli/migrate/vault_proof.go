@@ -13,7 +13,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/internal/bulk"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // description is what either side says about a key.

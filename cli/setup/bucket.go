@@ -13,7 +13,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
 	"tumbler/durable"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/internal/textfile"
 	"tumbler/node"
 )

@@ -19,7 +19,7 @@ import (
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 	"tumbler/node"
 )
 

@@ -10,7 +10,7 @@ import (
 	"net/http"
 	"slices"
 
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )

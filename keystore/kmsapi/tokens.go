@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/internal/kmsclient"
+	"tumbler/internal/remote/kmsclient"
 	"tumbler/keystore"
 )
 

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	kc "tumbler/tests/fixtures/kmipclient"
 )

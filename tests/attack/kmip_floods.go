@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	kc "tumbler/tests/fixtures/kmipclient"
 )
 

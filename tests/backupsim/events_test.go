@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/internal/bucket"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
+	"tumbler/internal/remote/bucket"
 	"tumbler/node"
 	"tumbler/tests/fixtures/s3server"
 )

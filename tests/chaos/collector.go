@@ -16,8 +16,8 @@ import (
 
 	"tumbler/audit"
 	"tumbler/cli/pki"
-	"tumbler/internal/auditcopy"
-	"tumbler/internal/auditsearch"
+	"tumbler/internal/format/auditcopy"
+	"tumbler/internal/operation/auditsearch"
 	"tumbler/tests/fixtures/rsyslog"
 )
 

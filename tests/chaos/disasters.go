@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 )
 
 // A disaster is a fault that a cluster does not survive. Disasters follow the rounds, and each ends

@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	kc "tumbler/tests/fixtures/kmipclient"
 )
 

@@ -149,6 +149,17 @@ func typeText(t types.Type) string {
 
 var qualifiedName = regexp.MustCompile(`[\w/]+\.[A-Z]\w*`)
 
+// movedPackages has the present paths of the internal packages that the records name by another
+// one. Programs get values of their types, but cannot import them, so a move breaks none.
+var movedPackages = strings.NewReplacer(
+	"internal/bucket.", "internal/remote/bucket.",
+	"internal/increment.", "internal/format/increment.",
+	"internal/proposal.", "internal/format/proposal.",
+	"internal/rescue.", "internal/operation/rescue.",
+	"internal/salvage.", "internal/format/salvage.",
+	"internal/transitkey.", "internal/format/transitkey.",
+)
+
 // typeResolver returns a function that replaces, in the statement of a fact, each type that has
 // become an alias with the type that it stands for.
 func typeResolver(s *dryrun.Source) func(fact string) string {
@@ -169,7 +180,7 @@ func typeResolver(s *dryrun.Source) func(fact string) string {
 		if !strings.HasPrefix(subject, "go ") {
 			return fact
 		}
-		return subject + ": " + qualifiedName.ReplaceAllStringFunc(statement, func(name string) string {
+		return subject + ": " + qualifiedName.ReplaceAllStringFunc(movedPackages.Replace(statement), func(name string) string {
 			if target, ok := targets[name]; ok {
 				return target
 			}

@@ -180,7 +180,7 @@ func watchJSON(s *dryrun.Source, except []string, onCall func(string, []dryrun.V
 // core has the packages below the interfaces. Tests need only the types of what they return.
 var core = []string{
 	"api/client", "audit", "backup", "certificate", "cluster", "cryptoki", "cryptounit", "durable", "ep11", "fsm",
-	"internal/kmsclient", "keystore", "kms", "label", "orchestrator", "overload", "quiet", "reconcile", "rewrap", "strictjson",
+	"internal/remote/kmsclient", "keystore", "kms", "label", "orchestrator", "overload", "quiet", "reconcile", "rewrap", "strictjson",
 }
 
 // handwrittenKey matches a key in a piece of JSON that code writes as text.
@@ -189,7 +189,7 @@ var handwrittenKey = regexp.MustCompile(`[{,]"(\w+)":`)
 func (w *jsonWatcher) onCall(name string, arguments []dryrun.Value) (result dryrun.Value, done bool) {
 	const wrappers = 3 // how many writers can be around the one of the user
 	switch name {
-	case "tumbler/internal/fieldalias.Add": // it only adds fields, which the tests of cli and api/admin check
+	case "tumbler/internal/format/fieldalias.Add": // it only adds fields, which the tests of cli and api/admin check
 		return arguments[0], true
 	case "encoding/json.NewEncoder":
 		return w.Struct("writer", arguments[0]), true

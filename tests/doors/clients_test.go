@@ -26,8 +26,8 @@ import (
 	"tumbler/api/grep11"
 	"tumbler/api/web"
 	"tumbler/ep11"
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"
 	"tumbler/tests/fixtures/authority"
@@ -93,31 +93,31 @@ func (noCluster) Overview(context.Context) (o client.Overview, _ error) {
 
 func (noCluster) Watch() (uint64, <-chan struct{}) { return 0, nil }
 
-func (c *caller) sendKMIP(operation kmipstore.Operation) (ok bool, answer string) {
+func (c *caller) sendKMIP(operation kmip.Operation) (ok bool, answer string) {
 	const ecb, ellipticCurve, superseded = 2, 0x1A, 5
 	id, name, note := kc.ID(c.value("kmipobject")), kc.Name(c.value("new")), kc.Attribute("x-note", ttlv.Text(0, c.name))
 	mode := ttlv.Structure(ttlv.CryptographicParameters, ttlv.Enum(ttlv.BlockCipherMode, uint32(ecb)))
-	payload, hasMore := map[kmipstore.Operation][]ttlv.Item{
-		kmipstore.Create:   kc.NewAESKey(name),
-		kmipstore.Register: kc.NewSecret(c.plaintext(), name),
-		kmipstore.CreateKeyPair: {ttlv.Structure(ttlv.CommonTemplateAttribute,
+	payload, hasMore := map[kmip.Operation][]ttlv.Item{
+		kmip.Create:   kc.NewAESKey(name),
+		kmip.Register: kc.NewSecret(c.plaintext(), name),
+		kmip.CreateKeyPair: {ttlv.Structure(ttlv.CommonTemplateAttribute,
 			kc.Attribute("Cryptographic Algorithm", ttlv.Enum(0, uint32(ellipticCurve))), kc.Attribute("Cryptographic Length", ttlv.Integer(0, 256)))},
-		kmipstore.AddAttribute: {id, note}, kmipstore.ModifyAttribute: {id, note}, kmipstore.DeleteAttribute: {id, ttlv.Text(ttlv.AttributeName, "x-note")},
-		kmipstore.Revoke:  {id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, uint32(superseded)))},
-		kmipstore.Encrypt: {id, mode, ttlv.Bytes(ttlv.Data, c.plaintext())},
-		kmipstore.Decrypt: {id, mode, ttlv.Bytes(ttlv.Data, []byte(c.value("kmiptext")))},
-		kmipstore.Locate:  nil, kmipstore.Query: nil, kmipstore.DiscoverVersions: nil,
+		kmip.AddAttribute: {id, note}, kmip.ModifyAttribute: {id, note}, kmip.DeleteAttribute: {id, ttlv.Text(ttlv.AttributeName, "x-note")},
+		kmip.Revoke:  {id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, uint32(superseded)))},
+		kmip.Encrypt: {id, mode, ttlv.Bytes(ttlv.Data, c.plaintext())},
+		kmip.Decrypt: {id, mode, ttlv.Bytes(ttlv.Data, []byte(c.value("kmiptext")))},
+		kmip.Locate:  nil, kmip.Query: nil, kmip.DiscoverVersions: nil,
 	}[operation]
 	if !hasMore {
 		payload = []ttlv.Item{id}
 	}
-	got, err := c.world.kmip.Do(c.context(), kms.Caller{}, c.team.kmip, kmipstore.Request{
-		Operation: operation, Payload: must(ttlv.Decode(ttlv.Structure(ttlv.RequestPayload, payload...).Encode())), Minor: kmipstore.LatestMinor, Room: 1 << 20, Placeholder: new(string),
+	got, err := c.world.kmip.Do(c.context(), kms.Caller{}, c.team.kmip, kmip.Request{
+		Operation: operation, Payload: must(ttlv.Decode(ttlv.Structure(ttlv.RequestPayload, payload...).Encode())), Minor: kmip.LatestMinor, Room: 1 << 20, Placeholder: new(string),
 	})
 	if err != nil {
 		return false, err.Error()
 	}
-	if operation == kmipstore.Encrypt {
+	if operation == kmip.Encrypt {
 		c.add("kmiptext", string(got.Field(ttlv.Data).Value))
 	}
 	return true, string(got.Encode())

@@ -19,7 +19,7 @@ import (
 	"tumbler/api/grep11"
 	"tumbler/api/rest"
 	"tumbler/api/web"
-	"tumbler/internal/kmipstore"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/level"
 )
 
@@ -71,12 +71,12 @@ func TestEveryEndpointIsCalled(t *testing.T) {
 	require.Empty(t, slices.Sorted(maps.Keys(unknown)), "add these to testdata/calls.txt")
 }
 
-func kmipOperations() map[string]kmipstore.Operation {
-	all := map[string]kmipstore.Operation{}
-	for o := range kmipstore.Operation(256) {
+func kmipOperations() map[string]kmip.Operation {
+	all := map[string]kmip.Operation{}
+	for o := range kmip.Operation(256) {
 		all[string(o.Action())] = o
 	}
-	delete(all, string(kmipstore.ActionOther))
+	delete(all, string(kmip.ActionOther))
 	return all
 }
 

@@ -17,7 +17,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 )

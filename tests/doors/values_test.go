@@ -15,7 +15,7 @@ import (
 	"strings"
 
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 )
 

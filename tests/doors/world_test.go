@@ -20,7 +20,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"

@@ -8,8 +8,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -24,12 +24,12 @@ func callKMIP(ts *testscript.TestScript, mustReject bool, args []string) {
 	conn, err := kmipclient.Dial(ts.Getenv("KMIP"), authorities, kmipclient.Identity{Certificate: pair})
 	ts.Check(err)
 	defer conn.Close()
-	operation := kmipstore.Get
+	operation := kmip.Get
 	if args[1] == "destroy" {
 		const unspecified uint32 = 1
-		_, err = conn.Do(kmipstore.Revoke, id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, unspecified)))
+		_, err = conn.Do(kmip.Revoke, id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, unspecified)))
 		ts.Check(err)
-		operation = kmipstore.Destroy
+		operation = kmip.Destroy
 	}
 	_, err = conn.Do(operation, id)
 	if !mustReject {

@@ -42,7 +42,7 @@ func isProduct(path string) bool {
 }
 
 // olderFormat is the package that only reads the format before 0.1.0. The test does not search it.
-const olderFormat = "tumbler/internal/format0"
+const olderFormat = "tumbler/internal/command/format0"
 
 type listedPackage struct {
 	ImportPath, Dir, Export string

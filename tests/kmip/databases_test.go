@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -14,7 +14,7 @@ import (
 func replayMongoDBEnterprise(r *replay) func() {
 	r.minor = 2
 	id := r.create(isAES, has256Bits, encrypts)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	key := r.getKey(id)
 	r.minor = 0
 	return func() {
@@ -27,7 +27,7 @@ func replayMongoDBDriver(r *replay) func() {
 	r.minor, r.connectsAnew = 0, true
 	secret := secretData(typeSeed, random(96))
 	id := r.register(secret, number(usageMask, 0))
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	return func() { check.Equal(secret, r.get(id)) }
 }
 
@@ -36,12 +36,12 @@ func replayMongoDBDelegated(r *replay) func() {
 	r.minor, r.connectsAnew = 2, true
 	id, dataKey := r.create(isAES, has256Bits, encrypts), ttlv.Bytes(ttlv.Data, random(96))
 	r.minor = 0
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	r.minor = 2
-	encrypted := fields(r.do(kmipstore.Encrypt, id, cbc(ttlv.Boolean(ttlv.RandomIV, true)), dataKey), ttlv.UniqueIdentifier, ttlv.Data, ttlv.IVCounterNonce)
+	encrypted := fields(r.do(kmip.Encrypt, id, cbc(ttlv.Boolean(ttlv.RandomIV, true)), dataKey), ttlv.UniqueIdentifier, ttlv.Data, ttlv.IVCounterNonce)
 	check.Len(encrypted[2].Value, 16)
 	return func() {
-		check.Equal(list(id, dataKey), r.do(kmipstore.Decrypt, id, cbc(), encrypted[1], encrypted[2]).Items)
+		check.Equal(list(id, dataKey), r.do(kmip.Decrypt, id, cbc(), encrypted[1], encrypted[2]).Items)
 	}
 }
 
@@ -62,9 +62,9 @@ func replayPerconaMongoDB(r *replay) func() {
 	r.useLibkmip()
 	key := aesKey(formatRaw, random(32))
 	id := r.register(key, isAES, has256Bits, encrypts)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	for _, missing := range []string{"42", "00000000-0000-4000-8000-000000000000"} {
-		result := r.try(kmipclient.Item(kmipstore.Get, kmipclient.ID(missing)))[0]
+		result := r.try(kmipclient.Item(kmip.Get, kmipclient.ID(missing)))[0]
 		check.EqualValues(kmipclient.ItemNotFound, fields(result, ttlv.Operation, ttlv.ResultStatus, ttlv.ResultReason, ttlv.ResultMessage)[2].Enum())
 	}
 	return func() {
@@ -83,7 +83,7 @@ func replayPerconaMySQL(r *replay) func() {
 	store := func(object ttlv.Item, attributes ...ttlv.Item) (id ttlv.Item) {
 		name := kmipclient.Name(fmt.Sprint("INNODBKey-", r.unique, "-", len(objects)))
 		r.inLatest(func() { id = r.register(object, append(attributes, name, group)...) })
-		r.change(kmipstore.Activate, id)
+		r.change(kmip.Activate, id)
 		check.Less(len(id.Value), 128)
 		objects[id.Text()], names[id.Text()] = object, name
 		return id
@@ -97,9 +97,9 @@ func replayPerconaMySQL(r *replay) func() {
 	delete(objects, removed.Text())
 	return func() {
 		read := map[string]ttlv.Item{}
-		for _, kind := range []kmipstore.ObjectType{kmipstore.TypeSymmetric, kmipstore.TypeSecretData} {
+		for _, kind := range []kmip.ObjectType{kmip.TypeSymmetric, kmip.TypeSecretData} {
 			for offset, size := 0, 1; size > 0; offset += size {
-				page := r.do(kmipstore.Locate, ttlv.Integer(ttlv.MaximumItems, pageSize), ttlv.Integer(ttlv.OffsetItems, offset).If(offset > 0), enum("Object Type", kind), group)
+				page := r.do(kmip.Locate, ttlv.Integer(ttlv.MaximumItems, pageSize), ttlv.Integer(ttlv.OffsetItems, offset).If(offset > 0), enum("Object Type", kind), group)
 				size = len(page.Items)
 				check.LessOrEqual(size, pageSize)
 				for _, id := range page.Items {
@@ -122,7 +122,7 @@ func replayKeyringOKV(r *replay) func() {
 	}
 	name := indexed(kmipclient.Name(r.unique))
 	id := r.create(indexed(isAES), indexed(has256Bits), indexed(encrypts), name)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	key := r.getKey(id)
 	return func() {
 		r.finds(list(ttlv.Integer(ttlv.StorageStatusMask, online), name), id)
@@ -153,7 +153,7 @@ func replayDb2(r *replay) func() {
 	r.minor = 1
 	key, label := aesKey(formatRaw, random(32)), kmipclient.Name("DB2_SYSGEN_db2inst1_"+r.unique)
 	id := r.register(key, encrypts, label)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	return func() {
 		r.finds(list(label), id)
 		check.Equal(key, r.get(id))
@@ -168,11 +168,11 @@ func replayScyllaDB(r *replay) func() {
 	filter := list(ttlv.Integer(ttlv.MaximumItems, 1), namespace, isSymmetric, isAES, has256Bits, isActive, encrypts)
 	id := r.create(isAES, has256Bits, encrypts, namespace)
 	r.finds(filter)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	key, kept := r.getKey(id), kmipclient.ID(strings.ToLower(id.Text()))
 	return func() {
 		r.finds(filter, id)
-		both := r.batch(kmipclient.Item(kmipstore.Get, kept, ttlv.Enum(ttlv.KeyFormatType, formatRaw)), kmipclient.Item(kmipstore.GetAttributes, kept))
+		both := r.batch(kmipclient.Item(kmip.Get, kept, ttlv.Enum(ttlv.KeyFormatType, formatRaw)), kmipclient.Item(kmip.GetAttributes, kept))
 		check.Equal(key, objectIn(both[0], id))
 		check.Subset(both[1].Items, list(namespace, isActive))
 		for _, a := range both[1].Fields(ttlv.Attribute) {

@@ -10,8 +10,8 @@ import (
 	"path/filepath"
 	"regexp"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -43,8 +43,8 @@ func (s *suite) setUpOpenBao() use {
 	r := s.newReplay(kmipclient.Identity{Certificate: must(tls.LoadX509KeyPair(printed.Files.Certificate, printed.Files.Key))})
 	defer r.hangUp()
 	private, public := r.createPair()
-	r.change(kmipstore.Activate, private)
-	r.change(kmipstore.Activate, public)
+	r.change(kmip.Activate, private)
+	r.change(kmip.Activate, public)
 	for _, hash := range []string{"SHA256", "SHA384", "SHA512"} {
 		withRSA := maps.Clone(withAES)
 		withRSA["kms_key_id"], withRSA["encrypt_alg"] = private.Text(), "RSA_OAEP_"+hash
@@ -70,6 +70,6 @@ func (s *suite) setUpOpenBao() use {
 // createPair creates an RSA key of 2048 bits.
 func (r *replay) createPair(ofBoth ...ttlv.Item) (private, public ttlv.Item) {
 	common := append([]ttlv.Item{enum(algorithm, algorithmRSA), number(length, 2048)}, ofBoth...)
-	made := fields(r.do(kmipstore.CreateKeyPair, ttlv.Structure(ttlv.CommonTemplateAttribute, common...)), ttlv.PrivateKeyUniqueIdentifier, ttlv.PublicKeyUniqueIdentifier)
+	made := fields(r.do(kmip.CreateKeyPair, ttlv.Structure(ttlv.CommonTemplateAttribute, common...)), ttlv.PrivateKeyUniqueIdentifier, ttlv.PublicKeyUniqueIdentifier)
 	return made[0].As(ttlv.UniqueIdentifier), made[1].As(ttlv.UniqueIdentifier)
 }

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/harness"
 )
@@ -68,7 +68,7 @@ func authoritiesOf(c *harness.Cluster) *x509.CertPool {
 func (s *suite) newReplay(as kmipclient.Identity) *replay {
 	address, authorities := s.cluster.Node(calledNode).KMIPAddress(), authoritiesOf(s.cluster)
 	return &replay{
-		unique: rand.Text(), minor: kmipstore.LatestMinor, onConnect: func() {},
+		unique: rand.Text(), minor: kmip.LatestMinor, onConnect: func() {},
 		dial: func() (*kmipclient.Conn, error) { return kmipclient.Dial(address, authorities, as) },
 	}
 }
@@ -89,7 +89,7 @@ func (r *replay) exchange(items ...ttlv.Item) []ttlv.Item {
 	request := kmipclient.Message(r.minor, slices.Concat(r.options, items)...)
 	response := must(r.conn.Exchange(request.Encode()))
 	header, results := fields(response.Items[0], ttlv.ProtocolVersion, ttlv.TimeStamp, ttlv.BatchCount), response.Items[1:]
-	check.Equal(kmipstore.Version(r.minor), header[0])
+	check.Equal(kmip.Version(r.minor), header[0])
 	check.EqualValues(len(results), header[2].Int())
 	if limit := request.Items[0].Field(ttlv.MaximumResponseSize); !limit.IsAbsent() {
 		check.LessOrEqual(int64(response.Size()), limit.Int())
@@ -132,7 +132,7 @@ func (r *replay) batch(items ...ttlv.Item) (payloads []ttlv.Item) {
 	return payloads
 }
 
-func (r *replay) do(operation kmipstore.Operation, payload ...ttlv.Item) ttlv.Item {
+func (r *replay) do(operation kmip.Operation, payload ...ttlv.Item) ttlv.Item {
 	return r.batch(kmipclient.Item(operation, payload...))[0]
 }
 
@@ -148,30 +148,30 @@ func fields(structure ttlv.Item, want ...ttlv.Tag) []ttlv.Item {
 
 // create creates a symmetric key, and returns its Unique Identifier.
 func (r *replay) create(attributes ...ttlv.Item) ttlv.Item {
-	made := r.do(kmipstore.Create, ttlv.Enum(ttlv.ObjectType, kmipstore.TypeSymmetric), ttlv.Structure(ttlv.TemplateAttribute, attributes...))
+	made := r.do(kmip.Create, ttlv.Enum(ttlv.ObjectType, kmip.TypeSymmetric), ttlv.Structure(ttlv.TemplateAttribute, attributes...))
 	return fields(made, ttlv.ObjectType, ttlv.UniqueIdentifier)[1]
 }
 
-var objectTypes = map[ttlv.Tag]kmipstore.ObjectType{
-	ttlv.SymmetricKey: kmipstore.TypeSymmetric, ttlv.SecretData: kmipstore.TypeSecretData, ttlv.PublicKey: kmipstore.TypePublic, ttlv.PrivateKey: kmipstore.TypePrivate,
+var objectTypes = map[ttlv.Tag]kmip.ObjectType{
+	ttlv.SymmetricKey: kmip.TypeSymmetric, ttlv.SecretData: kmip.TypeSecretData, ttlv.PublicKey: kmip.TypePublic, ttlv.PrivateKey: kmip.TypePrivate,
 }
 
 // register returns the Unique Identifier of a new object.
 func (r *replay) register(object ttlv.Item, attributes ...ttlv.Item) ttlv.Item {
-	made := r.do(kmipstore.Register, ttlv.Enum(ttlv.ObjectType, objectTypes[object.Tag]), ttlv.Structure(ttlv.TemplateAttribute, attributes...), object)
+	made := r.do(kmip.Register, ttlv.Enum(ttlv.ObjectType, objectTypes[object.Tag]), ttlv.Structure(ttlv.TemplateAttribute, attributes...), object)
 	return fields(made, ttlv.UniqueIdentifier)[0]
 }
 
 // change does an operation whose result is only the id.
-func (r *replay) change(operation kmipstore.Operation, id ttlv.Item, more ...ttlv.Item) {
+func (r *replay) change(operation kmip.Operation, id ttlv.Item, more ...ttlv.Item) {
 	check.Equal([]ttlv.Item{id}, r.do(operation, append([]ttlv.Item{id}, more...)...).Items)
 }
 
 // retire revokes an object, and destroys it.
 func (r *replay) retire(id ttlv.Item) {
 	const cessationOfOperation uint32 = 6
-	r.change(kmipstore.Revoke, id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, cessationOfOperation), ttlv.Text(ttlv.RevocationMessage, "")))
-	r.change(kmipstore.Destroy, id)
+	r.change(kmip.Revoke, id, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, cessationOfOperation), ttlv.Text(ttlv.RevocationMessage, "")))
+	r.change(kmip.Destroy, id)
 }
 
 // objectIn returns the object in the payload of a Get.
@@ -183,7 +183,7 @@ func objectIn(payload, id ttlv.Item) ttlv.Item {
 }
 
 func (r *replay) get(id ttlv.Item, more ...ttlv.Item) ttlv.Item {
-	return objectIn(r.do(kmipstore.Get, append([]ttlv.Item{id}, more...)...), id)
+	return objectIn(r.do(kmip.Get, append([]ttlv.Item{id}, more...)...), id)
 }
 
 // getKey returns a key that the server has generated. It must be a raw AES key of 256 bits.
@@ -201,12 +201,12 @@ func materialOf(object ttlv.Item) ttlv.Item {
 
 // finds fails unless a Locate returns exactly these ids.
 func (r *replay) finds(filter []ttlv.Item, ids ...ttlv.Item) {
-	check.ElementsMatch(ids, r.do(kmipstore.Locate, filter...).Items)
+	check.ElementsMatch(ids, r.do(kmip.Locate, filter...).Items)
 }
 
 // has asks for attributes by their names, and demands exactly these.
 func (r *replay) has(id ttlv.Item, attributes ...ttlv.Item) {
-	check.Equal(list(id, attributes...), r.do(kmipstore.GetAttributes, list(id, namesOf(attributes...)...)...).Items)
+	check.Equal(list(id, attributes...), r.do(kmip.GetAttributes, list(id, namesOf(attributes...)...)...).Items)
 }
 
 func namesOf(attributes ...ttlv.Item) (names []ttlv.Item) {
@@ -221,7 +221,7 @@ func query(functions ...uint32) ttlv.Item {
 	for _, f := range functions {
 		payload = append(payload, ttlv.Enum(ttlv.QueryFunction, f))
 	}
-	return kmipclient.Item(kmipstore.Query, payload...)
+	return kmipclient.Item(kmip.Query, payload...)
 }
 
 // Names of attributes, and values of the standard.
@@ -238,8 +238,8 @@ const (
 var (
 	isAES, has256Bits = enum(algorithm, algorithmAES), number(length, 256)
 	encrypts          = number(usageMask, usageEncryptAndDecrypt)
-	isSymmetric       = enum("Object Type", kmipstore.TypeSymmetric)
-	isActive          = enum("State", kmipstore.Active)
+	isSymmetric       = enum("Object Type", kmip.TypeSymmetric)
+	isActive          = enum("State", kmip.Active)
 )
 
 func enum[T ~uint32](name string, value T) ttlv.Item {

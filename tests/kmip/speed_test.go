@@ -16,8 +16,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/harness"
@@ -106,8 +106,8 @@ func (s *suite) compareGet(t *testing.T) {
 	c.TransferLeadership(firstLeader)
 	identity := c.NewKMIPAdapter("speed")
 	gets := func(to target) load {
-		id := must(to.connect(1)[0].Do(kmipstore.Create, kmipclient.NewAESKey(encrypts)...)).Field(ttlv.UniqueIdentifier)
-		return to.newLoad(func(conn *kmipclient.Conn) { check.Len(kmipclient.Material(must(conn.Do(kmipstore.Get, id))), 32) })
+		id := must(to.connect(1)[0].Do(kmip.Create, kmipclient.NewAESKey(encrypts)...)).Field(ttlv.UniqueIdentifier)
+		return to.newLoad(func(conn *kmipclient.Conn) { check.Len(kmipclient.Material(must(conn.Do(kmip.Get, id))), 32) })
 	}
 	theirs := startPyKMIPServer(t, c, identity)
 	ratio := medianRatio(t, "Gets a second: Tumbler %.0f, PyKMIP %.0f", gets(newTarget(t, c, c.Node(calledNode).KMIPAddress(), identity)), gets(theirs))
@@ -158,7 +158,7 @@ func locates(t *testing.T, objects int) load {
 		first := int(next.Add(batchSize)) - batchSize
 		var items []ttlv.Item
 		for n := first; n < min(first+batchSize, objects); n++ {
-			items = append(items, kmipclient.Item(kmipstore.Create, kmipclient.NewAESKey(name(n))...))
+			items = append(items, kmipclient.Item(kmip.Create, kmipclient.NewAESKey(name(n))...))
 		}
 		if items == nil {
 			return false
@@ -171,7 +171,7 @@ func locates(t *testing.T, objects int) load {
 	t.Logf("created %d keys in %.0f s", objects, time.Since(began).Seconds())
 	return to.newLoad(func(conn *kmipclient.Conn) {
 		n := rand.IntN(objects)
-		found := must(conn.Do(kmipstore.Locate, name(n))).Items
+		found := must(conn.Do(kmip.Locate, name(n))).Items
 		check.True(len(found) == 1 && found[0].Text() == ids[n])
 	})
 }

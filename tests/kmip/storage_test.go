@@ -6,8 +6,8 @@ import (
 	"encoding/hex"
 	"math/big"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -16,8 +16,8 @@ import (
 func (r *replay) useGemalto() {
 	r.itemIDSize, r.connectsAnew = 16, true
 	r.onConnect = func() {
-		only := kmipstore.Version(4)
-		check.Equal(list(only), must(kmipclient.Result(r.exchange(kmipclient.Item(kmipstore.DiscoverVersions, only))[0])).Items)
+		only := kmip.Version(4)
+		check.Equal(list(only), must(kmipclient.Result(r.exchange(kmipclient.Item(kmip.DiscoverVersions, only))[0])).Items)
 	}
 }
 
@@ -25,12 +25,12 @@ func (r *replay) useGemalto() {
 // USE_CRYPTO_RPC=false it gets the key.
 func replayCephCSI(r *replay) func() {
 	id := r.create(isAES, has256Bits)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	r.useGemalto()
 	key, passphrase, iv := r.getKey(id), ttlv.Bytes(ttlv.Data, random(28)), ttlv.Bytes(ttlv.IVCounterNonce, random(16))
-	encrypted := fields(r.do(kmipstore.Encrypt, id, cbc(), passphrase, iv), ttlv.UniqueIdentifier, ttlv.Data)[1]
+	encrypted := fields(r.do(kmip.Encrypt, id, cbc(), passphrase, iv), ttlv.UniqueIdentifier, ttlv.Data)[1]
 	return func() {
-		check.Equal(list(id, passphrase), r.do(kmipstore.Decrypt, id, cbc(), encrypted, iv).Items)
+		check.Equal(list(id, passphrase), r.do(kmip.Decrypt, id, cbc(), encrypted, iv).Items)
 		check.Equal(key, r.get(id))
 	}
 }
@@ -43,7 +43,7 @@ func replayNooBaa(r *replay) func() { return r.keepWithGemalto(aesKey(formatRaw,
 // keepWithGemalto registers a key twice, activates neither, and destroys one.
 func (r *replay) keepWithGemalto(key ttlv.Item) func() {
 	r.useGemalto()
-	r.change(kmipstore.Destroy, r.register(key, number(usageMask, usageExport)))
+	r.change(kmip.Destroy, r.register(key, number(usageMask, usageExport)))
 	id := r.register(key, number(usageMask, usageExport))
 	return func() { check.Equal(key, r.get(id)) }
 }
@@ -51,21 +51,21 @@ func (r *replay) keepWithGemalto(key ttlv.Item) func() {
 // replayVSphere asks for an attribute before it exists, and adds three in one batch.
 func replayVSphere(r *replay) func() {
 	r.minor = 1
-	check.Contains(r.do(kmipstore.DiscoverVersions).Items, kmipstore.Version(1))
+	check.Contains(r.do(kmip.DiscoverVersions).Items, kmip.Version(1))
 	r.itemIDSize = 8
 	check.NotEmpty(r.batch(query(3))[0].Field(ttlv.VendorIdentification).Text())
 	id := r.create(isAES, encrypts, has256Bits)
 	added := list(text("x-Product_Version", "7.0.3"), text("x-Vendor", "VMware, Inc."), text("x-Product", "VMware vSphere"))
-	r.change(kmipstore.GetAttributes, id, namesOf(added[0])...)
+	r.change(kmip.GetAttributes, id, namesOf(added[0])...)
 	var items []ttlv.Item
 	for _, a := range added {
-		items = append(items, kmipclient.Item(kmipstore.AddAttribute, id, a))
+		items = append(items, kmipclient.Item(kmip.AddAttribute, id, a))
 	}
 	for i, payload := range r.batch(items...) {
 		check.Equal(list(id, added[i]), payload.Items)
 	}
 	key := r.getKey(id)
-	r.change(kmipstore.Activate, id)
+	r.change(kmip.Activate, id)
 	return func() {
 		r.has(id, added...)
 		check.Equal(key, r.get(id))
@@ -76,15 +76,15 @@ func replayVSphere(r *replay) func() {
 func replaySynology(r *replay) func() {
 	r.minor, r.connectsAnew = 2, true
 	volume, secret := kmipclient.Name(r.unique), secretData(typePassword, random(72))
-	check.Contains(r.batch(query(1, 2, 3, 4, 5, 6))[0].Items, ttlv.Enum(ttlv.Operation, kmipstore.ModifyAttribute))
+	check.Contains(r.batch(query(1, 2, 3, 4, 5, 6))[0].Items, ttlv.Enum(ttlv.Operation, kmip.ModifyAttribute))
 	r.finds(list(volume))
 	id := r.register(secret, number(usageMask, usageVerify), text("Operation Policy Name", "default"), kmipclient.Name(hex.EncodeToString(random(64))))
-	check.Equal(list(id, volume), r.do(kmipstore.ModifyAttribute, id, volume).Items)
-	r.change(kmipstore.Activate, id)
+	check.Equal(list(id, volume), r.do(kmip.ModifyAttribute, id, volume).Items)
+	r.change(kmip.Activate, id)
 	return func() {
 		r.finds(list(volume), id)
-		check.Subset(r.do(kmipstore.GetAttributeList, id).Items, namesOf(volume, isActive))
-		r.has(id, isActive, enum("Object Type", kmipstore.TypeSecretData))
+		check.Subset(r.do(kmip.GetAttributeList, id).Items, namesOf(volume, isActive))
+		r.has(id, isActive, enum("Object Type", kmip.TypeSecretData))
 		check.Equal(secret, r.get(id))
 	}
 }
@@ -96,8 +96,8 @@ func replayVeeam(r *replay) func() {
 	name := kmipclient.Name(r.unique)
 	r.finds(list(name))
 	private, public := r.createPair(name)
-	r.change(kmipstore.Activate, private)
-	r.change(kmipstore.Activate, public)
+	r.change(kmip.Activate, private)
+	r.change(kmip.Activate, public)
 	get := func(id ttlv.Item, format uint32) ttlv.Item {
 		asked := ttlv.Enum(ttlv.KeyFormatType, format)
 		object := r.get(id, asked)
@@ -144,8 +144,8 @@ func replayStorageArray(r *replay) func() {
 	secret := secretData(typePassword, random(32))
 	id := r.register(secret, resource, system, generation)
 	return func() {
-		all := r.batch(query(1, 2, 3, 4), kmipclient.Item(kmipstore.Locate, resource, system), kmipclient.Item(kmipstore.Get, ttlv.Enum(ttlv.KeyFormatType, formatOpaque)),
-			kmipclient.Item(kmipstore.GetAttributes, namesOf(text("Unique Identifier", ""), generation)...))
+		all := r.batch(query(1, 2, 3, 4), kmipclient.Item(kmip.Locate, resource, system), kmipclient.Item(kmip.Get, ttlv.Enum(ttlv.KeyFormatType, formatOpaque)),
+			kmipclient.Item(kmip.GetAttributes, namesOf(text("Unique Identifier", ""), generation)...))
 		check.Equal(list(id), all[1].Items)
 		check.Equal(secret, objectIn(all[2], id))
 		check.Equal(list(id, text("Unique Identifier", id.Text()), generation), all[3].Items)
@@ -165,7 +165,7 @@ func replayFortiGate(r *replay) func() {
 	for _, suffix := range []string{"-enc", "-auth"} {
 		r.finds(filter(suffix))
 		id := r.create(isAES, has256Bits, encrypts, kmipclient.Name(r.unique+suffix))
-		r.change(kmipstore.Activate, id)
+		r.change(kmip.Activate, id)
 		ids[suffix], keys[suffix] = id, r.getKey(id)
 	}
 	return func() {

@@ -240,10 +240,10 @@ func TestTheBoundaryHasFewModules(t *testing.T) {
 // TestOnlyCardsUseCgo checks that only the packages for smart cards and PKCS #11 tokens use C code.
 func TestOnlyCardsUseCgo(t *testing.T) {
 	for _, f := range sources(t) {
-		allowed := slices.Contains([]string{"cli/card", "internal/keymove", "keystore/pkcs11", "pkcs11/backend", "tests/pkcs11"}, f.pkg) ||
+		allowed := slices.Contains([]string{"cli/card", "internal/command/keymove", "keystore/pkcs11", "pkcs11/backend", "tests/pkcs11"}, f.pkg) ||
 			f.name == "keystore/external/pkcs11_test.go" || f.name == "tests/orchestrator/keystores_test.go"
 		if imports := f.imports(); !allowed && (slices.Contains(imports, "C") || slices.Contains(imports, "github.com/miekg/pkcs11")) {
-			t.Errorf("%s uses C code: only cli/card, internal/keymove, keystore/pkcs11 and pkcs11/backend may", f.name)
+			t.Errorf("%s uses C code: only cli/card, internal/command/keymove, keystore/pkcs11 and pkcs11/backend may", f.name)
 		}
 	}
 }

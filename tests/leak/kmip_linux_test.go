@@ -4,8 +4,8 @@ import (
 	"crypto/rand"
 	"fmt"
 
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	store "tumbler/internal/service/kmip"
 	kc "tumbler/tests/fixtures/kmipclient"
 )
 

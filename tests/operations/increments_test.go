@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/internal/increment"
+	"tumbler/internal/format/increment"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )

@@ -8,9 +8,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/cluster/storage"
-	store "tumbler/internal/kmipstore"
-	"tumbler/internal/rescue"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/operation/rescue"
+	store "tumbler/internal/service/kmip"
 	kc "tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"

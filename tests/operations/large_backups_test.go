@@ -16,7 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
 	"tumbler/tests/harness"

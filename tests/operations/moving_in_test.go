@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 	"tumbler/tests/fixtures/hosted"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"

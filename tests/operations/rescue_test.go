@@ -15,7 +15,7 @@ import (
 
 	"tumbler/cluster/storage"
 	"tumbler/fsm"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 	"tumbler/tests/fixtures/document"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"

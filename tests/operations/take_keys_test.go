@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	store "tumbler/internal/kmipstore"
+	store "tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"

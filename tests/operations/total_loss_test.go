@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
 	"tumbler/tests/harness"

@@ -24,7 +24,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // Each line of testdata/*.requests goes to both servers:

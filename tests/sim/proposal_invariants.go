@@ -6,7 +6,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	proposals "tumbler/internal/proposal"
+	proposals "tumbler/internal/format/proposal"
 )
 
 // The invariants of proposals. They hold even if hosts are compromised. isIdle has one more: after

@@ -8,7 +8,7 @@ import (
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	proposals "tumbler/internal/proposal"
+	proposals "tumbler/internal/format/proposal"
 )
 
 // This file has the proposals of administrators, which replace, add and remove crypto units.

@@ -19,7 +19,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/ep11"
 	"tumbler/fsm"
-	"tumbler/internal/exposure"
+	"tumbler/internal/operation/exposure"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/level"
 )

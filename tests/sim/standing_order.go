@@ -10,7 +10,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/standing"
+	"tumbler/internal/operation/standing"
 )
 
 // The schedule of most standing orders. They expire, so that a cluster becomes idle in the end.

@@ -11,7 +11,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/kms"
 
 	"tumbler/api/client"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 )
 
 // writePinnedIssuer pins the certificate in aws.pem, which the test never renews, and that of the

@@ -13,7 +13,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/rescue"
+	"tumbler/internal/operation/rescue"
 )
 
 // withIncrements has node 2 write a backup to a directory, and then the changes as its increments.

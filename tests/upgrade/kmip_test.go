@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -24,7 +24,7 @@ type kmipAdapter struct {
 
 // A kmipCall is an operation that changes nothing, with the answer that the release gave.
 type kmipCall struct {
-	Operation kmipstore.Operation
+	Operation kmip.Operation
 	Request   []byte // the payload, in TTLV
 	Answer    []byte `json:",omitempty"`
 	Reason    uint32 `json:",omitempty"` // of a rejection
@@ -44,7 +44,7 @@ func (s *site) dialKMIP(a kmipAdapter) *kmipSession {
 }
 
 // try returns the payload of the answer, or the reason of a rejection.
-func (k *kmipSession) try(operation kmipstore.Operation, payload ...ttlv.Item) (answer ttlv.Item, reason uint32) {
+func (k *kmipSession) try(operation kmip.Operation, payload ...ttlv.Item) (answer ttlv.Item, reason uint32) {
 	k.t.Helper()
 	k.WaitFor("node 1 to serve KMIP", func() (bool, string) { // it loses its leader if the machine stalls
 		var err error
@@ -60,7 +60,7 @@ func (k *kmipSession) try(operation kmipstore.Operation, payload ...ttlv.Item) (
 	return answer, reason
 }
 
-func (k *kmipSession) do(operation kmipstore.Operation, payload ...ttlv.Item) ttlv.Item {
+func (k *kmipSession) do(operation kmip.Operation, payload ...ttlv.Item) ttlv.Item {
 	k.t.Helper()
 	answer, reason := k.try(operation, payload...)
 	k.equal(fmt.Sprint("the reason why the node rejects ", operation.Action()), reason, 0)
@@ -68,13 +68,13 @@ func (k *kmipSession) do(operation kmipstore.Operation, payload ...ttlv.Item) tt
 }
 
 // add does an operation that makes an object, and returns the object's id.
-func (k *kmipSession) add(operation kmipstore.Operation, payload ...ttlv.Item) ttlv.Item {
+func (k *kmipSession) add(operation kmip.Operation, payload ...ttlv.Item) ttlv.Item {
 	k.t.Helper()
 	return k.do(operation, payload...).Field(ttlv.UniqueIdentifier)
 }
 
 // recordKMIP saves an operation that must end with this reason; 0: it must succeed.
-func (k *kmipSession) recordKMIP(want uint32, operation kmipstore.Operation, payload ...ttlv.Item) {
+func (k *kmipSession) recordKMIP(want uint32, operation kmip.Operation, payload ...ttlv.Item) {
 	k.t.Helper()
 	answer, reason := k.try(operation, payload...)
 	k.equal(fmt.Sprint("the reason why the node rejects ", operation.Action()), reason, want)
@@ -104,44 +104,44 @@ func writeKMIP(s *site) {
 	k := s.dialKMIP(kmipAdapter{Name: name, Certificate: client.PEM, Key: client.KeyPEM})
 
 	group := kmipclient.Attribute("Object Group", ttlv.Text(0, "tablespaces"))
-	active := k.add(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name("active"), group)...)
-	k.do(kmipstore.Activate, active)
-	k.do(kmipstore.AddAttribute, active, kmipclient.Attribute("x-tablespace", ttlv.Integer(0, 7)))
-	all := []ttlv.Item{active, k.add(kmipstore.Register, kmipclient.NewSecret([]byte(material), kmipclient.Name("pre-active"))...)}
+	active := k.add(kmip.Create, kmipclient.NewAESKey(kmipclient.Name("active"), group)...)
+	k.do(kmip.Activate, active)
+	k.do(kmip.AddAttribute, active, kmipclient.Attribute("x-tablespace", ttlv.Integer(0, 7)))
+	all := []ttlv.Item{active, k.add(kmip.Register, kmipclient.NewSecret([]byte(material), kmipclient.Name("pre-active"))...)}
 	for algorithm, bits := range map[uint32]int{rsa: 2048, ec: 256} {
-		pair := k.do(kmipstore.CreateKeyPair, ttlv.Structure(ttlv.CommonTemplateAttribute,
+		pair := k.do(kmip.CreateKeyPair, ttlv.Structure(ttlv.CommonTemplateAttribute,
 			kmipclient.Attribute("Cryptographic Algorithm", ttlv.Enum(0, algorithm)), kmipclient.Attribute("Cryptographic Length", ttlv.Integer(0, bits))))
 		all = append(all, pair.Items[0].As(ttlv.UniqueIdentifier), pair.Items[1].As(ttlv.UniqueIdentifier))
 	}
 
 	s.run("kms key rotate " + name)
-	for kind, value := range map[kmipstore.ObjectType]ttlv.Item{
-		kmipstore.TypeCertificate: ttlv.Structure(ttlv.Certificate, ttlv.Enum(ttlv.CertificateType, x509), ttlv.Bytes(ttlv.CertificateValue, client.Certificate.Certificate[0])),
-		kmipstore.TypeOpaque:      ttlv.Structure(ttlv.OpaqueObject, ttlv.Enum(ttlv.OpaqueDataType, uint32(0x80000000)), ttlv.Bytes(ttlv.OpaqueDataValue, []byte(message))),
+	for kind, value := range map[kmip.ObjectType]ttlv.Item{
+		kmip.TypeCertificate: ttlv.Structure(ttlv.Certificate, ttlv.Enum(ttlv.CertificateType, x509), ttlv.Bytes(ttlv.CertificateValue, client.Certificate.Certificate[0])),
+		kmip.TypeOpaque:      ttlv.Structure(ttlv.OpaqueObject, ttlv.Enum(ttlv.OpaqueDataType, uint32(0x80000000)), ttlv.Bytes(ttlv.OpaqueDataValue, []byte(message))),
 	} {
-		all = append(all, k.add(kmipstore.Register, ttlv.Enum(ttlv.ObjectType, kind), ttlv.Structure(ttlv.TemplateAttribute), value))
+		all = append(all, k.add(kmip.Register, ttlv.Enum(ttlv.ObjectType, kind), ttlv.Structure(ttlv.TemplateAttribute), value))
 	}
 	for _, reason := range []uint32{compromised, superseded} {
-		revoked := k.add(kmipstore.Create, kmipclient.NewAESKey(group)...)
-		k.do(kmipstore.Activate, revoked)
-		k.do(kmipstore.Revoke, revoked, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, reason), ttlv.Text(ttlv.RevocationMessage, "frozen")))
+		revoked := k.add(kmip.Create, kmipclient.NewAESKey(group)...)
+		k.do(kmip.Activate, revoked)
+		k.do(kmip.Revoke, revoked, ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, reason), ttlv.Text(ttlv.RevocationMessage, "frozen")))
 		all = append(all, revoked)
 	}
-	destroyed := k.add(kmipstore.Register, kmipclient.NewSecret([]byte(message), kmipclient.Name("destroyed"))...)
-	k.do(kmipstore.Destroy, destroyed)
+	destroyed := k.add(kmip.Register, kmipclient.NewSecret([]byte(message), kmipclient.Name("destroyed"))...)
+	k.do(kmip.Destroy, destroyed)
 
 	for _, id := range all {
-		k.recordKMIP(0, kmipstore.Get, id)
-		k.recordKMIP(0, kmipstore.GetAttributes, id)
+		k.recordKMIP(0, kmip.Get, id)
+		k.recordKMIP(0, kmip.GetAttributes, id)
 	}
-	k.recordKMIP(kmipclient.ItemNotFound, kmipstore.Get, destroyed)
-	k.recordKMIP(0, kmipstore.GetAttributes, destroyed)
-	k.recordKMIP(0, kmipstore.Locate)
+	k.recordKMIP(kmipclient.ItemNotFound, kmip.Get, destroyed)
+	k.recordKMIP(0, kmip.GetAttributes, destroyed)
+	k.recordKMIP(0, kmip.Locate)
 	for _, by := range []ttlv.Item{kmipclient.Name("active"), kmipclient.Name("destroyed"), group, kmipclient.Attribute("x-tablespace", ttlv.Integer(0, 7))} {
-		k.recordKMIP(0, kmipstore.Locate, by)
+		k.recordKMIP(0, kmip.Locate, by)
 	}
-	k.recordKMIP(0, kmipstore.Decrypt, cbc(active, k.do(kmipstore.Encrypt, cbc(active, []byte(message))...).Field(ttlv.Data).Value)...)
-	k.recordKMIP(0, kmipstore.Encrypt, cbc(active, []byte(message))...)
+	k.recordKMIP(0, kmip.Decrypt, cbc(active, k.do(kmip.Encrypt, cbc(active, []byte(message))...).Field(ttlv.Data).Value)...)
+	k.recordKMIP(0, kmip.Encrypt, cbc(active, []byte(message))...)
 
 	adapter := "/api/v2/kmip_adapters/" + name
 	s.record(call{Request: "GET " + adapter, APIKey: s.apiKey("adapters", "--role KmipAdapterManager")})
@@ -164,7 +164,7 @@ func useKMIP(s *site) {
 		}
 		want, err := ttlv.Decode(c.Answer)
 		s.must(err)
-		if c.Operation == kmipstore.GetAttributes {
+		if c.Operation == kmip.GetAttributes {
 			got.Items = slices.DeleteFunc(got.Items, func(item ttlv.Item) bool { return !slices.ContainsFunc(want.Items, item.Equal) })
 		}
 		s.equal("the answer to "+what, got, want)
@@ -175,9 +175,9 @@ func useKMIP(s *site) {
 func changeKMIP(s *site) {
 	k := s.dialKMIP(kept[kmipAdapter](s))
 	s.run("kmip object restore --adapter " + k.Name + " " + k.Destroyed)
-	restored := k.do(kmipstore.Locate, kmipclient.Name("destroyed")).Field(ttlv.UniqueIdentifier)
-	s.equal("the restored secret", string(kmipclient.Material(k.do(kmipstore.Get, restored))), message)
-	added := k.add(kmipstore.Register, kmipclient.NewSecret([]byte(material), kmipclient.Name("active"))...)
-	s.equal("the new secret", kmipclient.Material(k.do(kmipstore.Get, added)), []byte(material))
-	s.equal("the number of objects with its name", len(k.do(kmipstore.Locate, kmipclient.Name("active")).Items), 2)
+	restored := k.do(kmip.Locate, kmipclient.Name("destroyed")).Field(ttlv.UniqueIdentifier)
+	s.equal("the restored secret", string(kmipclient.Material(k.do(kmip.Get, restored))), message)
+	added := k.add(kmip.Register, kmipclient.NewSecret([]byte(material), kmipclient.Name("active"))...)
+	s.equal("the new secret", kmipclient.Material(k.do(kmip.Get, added)), []byte(material))
+	s.equal("the number of objects with its name", len(k.do(kmip.Locate, kmipclient.Name("active")).Items), 2)
 }

@@ -13,8 +13,8 @@ import (
 
 	"tumbler/api/rest"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
-	"tumbler/internal/ttlv"
+	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/testcluster"
@@ -49,11 +49,11 @@ func createAdapters(ctx context.Context, t *testing.T, service *kms.Service, cal
 			t.Fatal(err)
 		}
 	}
-	store := kmipstore.New(service)
-	check(store.CreateAdapter(ctx, caller, kmipstore.NewAdapter{Name: "vsphere", Description: "Encrypted virtual machines", RootKey: keyID(10)}))
-	check(store.CreateAdapter(ctx, caller, kmipstore.NewAdapter{Name: "orders-db", RootKey: keyID(11)}))
+	store := kmip.New(service)
+	check(store.CreateAdapter(ctx, caller, kmip.NewAdapter{Name: "vsphere", Description: "Encrypted virtual machines", RootKey: keyID(10)}))
+	check(store.CreateAdapter(ctx, caller, kmip.NewAdapter{Name: "orders-db", RootKey: keyID(11)}))
 
-	var client kmipstore.Client
+	var client kmip.Client
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	for _, c := range []struct {
 		name        string
@@ -65,26 +65,26 @@ func createAdapters(ctx context.Context, t *testing.T, service *kms.Service, cal
 		check(nil, err)
 		added, err := store.AddCertificate(ctx, caller, "vsphere", c.name, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})))
 		check(nil, err)
-		client = kmipstore.NewClient(added.X509)
+		client = kmip.NewClient(added.X509)
 	}
 
 	var last string // the ID Placeholder
-	do := func(operation kmipstore.Operation, payload ...ttlv.Item) {
+	do := func(operation kmip.Operation, payload ...ttlv.Item) {
 		t.Helper()
-		check(store.Do(ctx, caller, client, kmipstore.Request{Operation: operation, Payload: ttlv.Structure(ttlv.RequestPayload, payload...),
-			Minor: kmipstore.LatestMinor, Room: 1 << 20, Placeholder: &last}))
+		check(store.Do(ctx, caller, client, kmip.Request{Operation: operation, Payload: ttlv.Structure(ttlv.RequestPayload, payload...),
+			Minor: kmip.LatestMinor, Room: 1 << 20, Placeholder: &last}))
 	}
 	compromise := ttlv.Structure(ttlv.RevocationReason, ttlv.Enum(ttlv.RevocationReasonCode, uint32(2)))
-	do(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name("vm-orders"))...)
-	do(kmipstore.Activate)
-	do(kmipstore.Create, kmipclient.NewAESKey()...)
-	do(kmipstore.Register, kmipclient.NewSecret([]byte("a password"), kmipclient.Name("\u202e"+strings.Repeat("0f", 64)))...)
-	do(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name("vm-test"))...)
-	do(kmipstore.Revoke, compromise)
-	do(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name("vm-laptop"))...)
-	do(kmipstore.Revoke, compromise)
-	do(kmipstore.Destroy)
-	do(kmipstore.Create, kmipclient.NewAESKey(kmipclient.Name("vm-billing"))...)
-	do(kmipstore.Destroy)
+	do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name("vm-orders"))...)
+	do(kmip.Activate)
+	do(kmip.Create, kmipclient.NewAESKey()...)
+	do(kmip.Register, kmipclient.NewSecret([]byte("a password"), kmipclient.Name("\u202e"+strings.Repeat("0f", 64)))...)
+	do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name("vm-test"))...)
+	do(kmip.Revoke, compromise)
+	do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name("vm-laptop"))...)
+	do(kmip.Revoke, compromise)
+	do(kmip.Destroy)
+	do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name("vm-billing"))...)
+	do(kmip.Destroy)
 	check(nil, service.Disable(ctx, caller, keyID(10)))
 }

@@ -7,7 +7,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/ep11"
-	"tumbler/internal/kmipstore"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"
@@ -97,20 +97,20 @@ var errorTable = []struct {
 	{ep11.ErrTooManyTokens, http.StatusConflict, "delete one first"},
 
 	{kms.ErrKeyInUse, http.StatusConflict, "delete the adapter before the key, or disable the key. To remove an old version, wait until the cluster has moved the objects to a newer one"},
-	{kmipstore.ErrNotFound, http.StatusNotFound, ""},
-	{kmipstore.ErrNotUnique, http.StatusConflict, ""},
-	{kmipstore.ErrInUse, http.StatusConflict, "let the client revoke or destroy it, or delete with force. What it encrypts is then lost"},
-	{kmipstore.ErrTooMany, http.StatusConflict, ""},
-	{kmipstore.ErrUnknownClient, http.StatusUnauthorized, ""},
-	{kmipstore.ErrUnknownOperation, http.StatusBadRequest, ""},
-	{kmipstore.ErrUnsupported, http.StatusBadRequest, ""},
-	{kmipstore.ErrFormat, http.StatusBadRequest, ""},
-	{kmipstore.ErrIllegal, http.StatusBadRequest, ""},
-	{kmipstore.ErrDenied, http.StatusConflict, ""},
-	{kmipstore.ErrSensitive, http.StatusForbidden, ""},
-	{kmipstore.ErrNotExtractable, http.StatusForbidden, ""},
-	{kmipstore.ErrCryptography, http.StatusUnprocessableEntity, ""},
-	{kmipstore.ErrResponseTooLarge, http.StatusBadRequest, ""},
+	{kmip.ErrNotFound, http.StatusNotFound, ""},
+	{kmip.ErrNotUnique, http.StatusConflict, ""},
+	{kmip.ErrInUse, http.StatusConflict, "let the client revoke or destroy it, or delete with force. What it encrypts is then lost"},
+	{kmip.ErrTooMany, http.StatusConflict, ""},
+	{kmip.ErrUnknownClient, http.StatusUnauthorized, ""},
+	{kmip.ErrUnknownOperation, http.StatusBadRequest, ""},
+	{kmip.ErrUnsupported, http.StatusBadRequest, ""},
+	{kmip.ErrFormat, http.StatusBadRequest, ""},
+	{kmip.ErrIllegal, http.StatusBadRequest, ""},
+	{kmip.ErrDenied, http.StatusConflict, ""},
+	{kmip.ErrSensitive, http.StatusForbidden, ""},
+	{kmip.ErrNotExtractable, http.StatusForbidden, ""},
+	{kmip.ErrCryptography, http.StatusUnprocessableEntity, ""},
+	{kmip.ErrResponseTooLarge, http.StatusBadRequest, ""},
 
 	{kms.ErrRecoveryUnit, http.StatusForbidden, "use an operational node"},
 	{kms.ErrRemovedUnit, http.StatusServiceUnavailable, "use another node"}, // the node of a removed unit stops soon

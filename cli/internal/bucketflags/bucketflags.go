@@ -7,7 +7,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
-	"tumbler/internal/bucket"
+	"tumbler/internal/remote/bucket"
 	"tumbler/node"
 )
 

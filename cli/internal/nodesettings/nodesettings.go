@@ -11,7 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/safeguard"
+	"tumbler/internal/operation/safeguard"
 	"tumbler/label"
 )
 

@@ -9,7 +9,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/intake"
+	"tumbler/internal/operation/intake"
 )
 
 // IntakeResult is what `tumbler cluster backup take-keys` prints.

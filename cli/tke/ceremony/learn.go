@@ -11,7 +11,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // knowledge is what a workstation knows about a cluster.

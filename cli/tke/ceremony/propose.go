@@ -15,7 +15,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // LacksQuorum reports whether err says that this workstation has too few signature keys, and the

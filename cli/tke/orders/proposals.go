@@ -15,7 +15,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signrequest"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 func listCommand(s command.Streams) *urfave.Command {

@@ -9,7 +9,7 @@ import (
 
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // Show prints every field of the request. Administrators must see all that they sign.

@@ -9,7 +9,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/intake"
+	"tumbler/internal/operation/intake"
 )
 
 const (

@@ -12,7 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/proposal"
+	"tumbler/internal/format/proposal"
 )
 
 // Step is one of several consecutive orders.

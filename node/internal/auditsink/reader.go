@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"tumbler/audit"
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // batchSize is how many bytes of the log one batch can have. The longest line has half of that.

@@ -25,7 +25,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // Values of Target.Type.

@@ -25,7 +25,7 @@ import (
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 	"tumbler/tests/fixtures/daemon"
 )
 

@@ -4,7 +4,7 @@ import (
 	"context"
 	"io"
 
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // atomicWrite is PIPE_BUF: a pipe does not mix a write of this size with those of others, such as

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"tumbler/internal/auditcopy"
+	"tumbler/internal/format/auditcopy"
 )
 
 // syslogReceiver sends each record as a message of RFC 5424, over TLS as RFC 5425 specifies.

@@ -14,7 +14,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/rest/internal/route"
 	"tumbler/fsm"
-	"tumbler/internal/kmipstore"
+	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 )
 
@@ -53,9 +53,9 @@ func (s *server) kmipEndpoints() []route.Endpoint {
 	}
 }
 
-func timeOfChange(c kmipstore.Change) time.Time { return c.At.Time().Truncate(kms.DatePrecision) }
+func timeOfChange(c kmip.Change) time.Time { return c.At.Time().Truncate(kms.DatePrecision) }
 
-func toAdapter(a kmipstore.Adapter) (client.KMIPAdapter, string) {
+func toAdapter(a kmip.Adapter) (client.KMIPAdapter, string) {
 	return client.KMIPAdapter{
 		ID: kms.FormatID(a.ID), Name: a.Name, Description: a.Description,
 		Profile: nativeProfile, ProfileData: client.KMIPProfileData{RootKey: kms.FormatID(a.RootKey)},
@@ -64,7 +64,7 @@ func toAdapter(a kmipstore.Adapter) (client.KMIPAdapter, string) {
 	}, adapterMediaType
 }
 
-func toCertificate(c kmipstore.Certificate) (client.KMIPCertificate, string) {
+func toCertificate(c kmip.Certificate) (client.KMIPCertificate, string) {
 	out := client.KMIPCertificate{ID: kms.FormatID(c.ID), Name: c.Name, Certificate: c.PEM, CreatedAt: timeOfChange(c.Created), CreatedBy: c.Created.By}
 	if x := c.X509; x != nil {
 		out.Subject, out.SHA256, out.ExpiresAt = x.Subject.String(), fmt.Sprintf("%x", sha256.Sum256(x.Raw)), x.NotAfter.UTC()
@@ -72,8 +72,8 @@ func toCertificate(c kmipstore.Certificate) (client.KMIPCertificate, string) {
 	return out, certificateMediaType
 }
 
-func toObject(o kmipstore.Object) (client.KMIPObject, string) {
-	certificate := func(c kmipstore.Change) string {
+func toObject(o kmip.Object) (client.KMIPObject, string) {
+	certificate := func(c kmip.Change) string {
 		if c.Certificate == (fsm.ID{}) {
 			return ""
 		}
@@ -118,8 +118,8 @@ func canonicalKMIPList(r *http.Request) *http.Request {
 	return r
 }
 
-func pageOf(q *route.Query) (page kmipstore.Page, withTotal bool) {
-	return kmipstore.Page{Offset: q.Offset(), Limit: q.Limit()}, q.Flag("totalCount")
+func pageOf(q *route.Query) (page kmip.Page, withTotal bool) {
+	return kmip.Page{Offset: q.Offset(), Limit: q.Limit()}, q.Flag("totalCount")
 }
 
 type newAdapter struct {
@@ -137,7 +137,7 @@ func (s *server) createAdapter(ctx context.Context, r route.Request, in collecti
 	if err != nil {
 		return route.Response{}, err
 	}
-	made, err := s.kmip.CreateAdapter(ctx, r.Caller, kmipstore.NewAdapter{Name: want.Name, Description: want.Description, RootKey: want.ProfileData.RootKey})
+	made, err := s.kmip.CreateAdapter(ctx, r.Caller, kmip.NewAdapter{Name: want.Name, Description: want.Description, RootKey: want.ProfileData.RootKey})
 	return route.Response{Status: http.StatusCreated, Body: collect(toAdapter, made)}, err
 }
 
@@ -200,11 +200,11 @@ func (s *server) deleteCertificate(ctx context.Context, r route.Request, _ route
 }
 
 func (s *server) listObjects(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	q := kmipstore.ObjectQuery{Name: r.Query.Values.Get("name")}
+	q := kmip.ObjectQuery{Name: r.Query.Values.Get("name")}
 	q.Page, q.WithTotal = pageOf(r.Query)
 	for text := range strings.SplitSeq(cmp.Or(r.Query.Values.Get("state"), "1,2,3,4"), ",") {
 		state, err := strconv.ParseUint(text, 10, 8)
-		if q.States = append(q.States, kmipstore.State(state)); err != nil || state == 0 || state > uint64(kmipstore.DestroyedCompromised) {
+		if q.States = append(q.States, kmip.State(state)); err != nil || state == 0 || state > uint64(kmip.DestroyedCompromised) {
 			r.Query.SetError("state", "a list of the states 1 (Pre-Active), 2 (Active), 3 (Deactivated), 4 (Compromised), 5 (Destroyed) "+
 				"and 6 (Destroyed Compromised), separated by commas")
 		}

@@ -14,7 +14,7 @@ import (
 	"tumbler/api/internal/call"
 	"tumbler/api/rest/internal/route"
 	"tumbler/ep11"
-	"tumbler/internal/kmipstore"
+	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"
 )

@@ -9,7 +9,7 @@ import (
 	"encoding/binary"
 
 	"tumbler/api/rest/internal/route"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 )
 

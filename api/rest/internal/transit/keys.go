@@ -10,7 +10,7 @@ import (
 
 	"tumbler/api/rest/internal/route"
 	"tumbler/fsm"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 )
 

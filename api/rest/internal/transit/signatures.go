@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"tumbler/api/rest/internal/route"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 )
 

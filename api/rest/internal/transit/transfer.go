@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"tumbler/api/rest/internal/route"
-	"tumbler/internal/transitkey"
+	"tumbler/internal/format/transitkey"
 	"tumbler/kms"
 )
 
