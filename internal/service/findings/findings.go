@@ -74,7 +74,7 @@ func (out *Findings) addForeignKeys(v *fsm.View, suspects []fsm.ID) error {
 		if count++; count <= maxNamedKeys {
 			out.Warnings = append(out.Warnings, fmt.Sprintf("key %s has material of a managed key, although API key %s has made it, "+
 				"and whoever has a role for it can use that material: rotate the managed key, and purge this one. "+
-				"See \"A managed key is in a foreign key\" in docs/operate/troubleshooting.md", id, k.Created.By))
+				"See \"A managed key is in a foreign key\" in docs/operate/upgrade.md", id, k.Created.By))
 		}
 	}
 	if count > maxNamedKeys {
