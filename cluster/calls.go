@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"tumbler/internal/outbound"
 	"tumbler/overload"
 )
 
@@ -44,7 +45,7 @@ type calls struct {
 	framePools sync.Map // a *framePool for the id of each member that this node has called
 	silent     sync.Map // has the id of each member that has not answered the last call
 
-	client  *http.Transport
+	client  outbound.Transport
 	servers [2]*http.Server // 0: for connections of members; 1: for all others, with less memory
 	ctx     context.Context // ends running handlers
 	cancel  context.CancelFunc
@@ -114,18 +115,11 @@ func newCalls(cfg Config, creds credentials, logger hclog.Logger) *calls {
 		SendPingTimeout:      2 * time.Second,                            // to find connections whose other end has disappeared
 		PingTimeout:          max(5*time.Second, 5*cfg.HeartbeatTimeout), // a slow node must not lose its connections
 	}
-	c.client = &http.Transport{
-		DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-			ctx, cancel := context.WithTimeout(ctx, cfg.callTimeout)
-			defer cancel()
-			return c.dial(ctx, address)
-		},
-		ForceAttemptHTTP2: true,
-		Protocols:         &http2,
-		HTTP2:             &tuning,
-		MaxConnsPerHost:   maxConns,
-		IdleConnTimeout:   time.Minute,
-	}
+	c.client = outbound.NewPeerTransport(func(ctx context.Context, _, address string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, cfg.callTimeout)
+		defer cancel()
+		return c.dial(ctx, address)
+	}, &tuning, maxConns)
 	small := tuning
 	small.MaxConcurrentStreams, small.MaxReadFrameSize, small.MaxReceiveBufferPerConnection = 4*maxNonMemberCalls, 16<<10, maxNonMemberBody
 	handler := c.limitNonMembers()

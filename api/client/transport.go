@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"tumbler/certificate"
-	"tumbler/internal/proxy"
+	"tumbler/internal/outbound"
 )
 
 // maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts,
@@ -74,17 +74,10 @@ func newTransport(c Config) (*transport, error) {
 	if timeout == 0 {
 		timeout = DefaultTimeout
 	}
-	return &transport{addresses: addresses, timeout: timeout, http: &http.Client{
-		Transport: proxy.NewTransport(&http.Transport{
-			TLSClientConfig:     config,
-			DialContext:         (&net.Dialer{Timeout: DialTimeout}).DialContext,
-			TLSHandshakeTimeout: DialTimeout,
-			MaxIdleConnsPerHost: 64,
-			IdleConnTimeout:     time.Minute,
-		}, DialTimeout),
-		// Do not follow redirects: nodes send none, so a redirect would lead to another server.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}}, nil
+	return &transport{addresses: addresses, timeout: timeout, http: outbound.NewClient(outbound.Config{
+		TLS: config, Proxy: outbound.ProxyFirst(DialTimeout), AnyAddress: true,
+		DialTimeout: DialTimeout, HandshakeTimeout: DialTimeout, IdleTimeout: time.Minute, MaxIdlePerHost: 64,
+	})}, nil
 }
 
 func (t *transport) close() { t.http.CloseIdleConnections() }

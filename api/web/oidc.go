@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/fips140"
 	"crypto/rand"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/http"
@@ -21,6 +20,7 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/certificate"
+	"tumbler/internal/outbound"
 	"tumbler/internal/service/workload"
 	"tumbler/internal/textfile"
 	"tumbler/kms"
@@ -208,18 +208,19 @@ func (p *openIDProvider) discover(ctx context.Context) (discovery, error) {
 
 // readDiscovery reads the provider's discovery document (OpenID Connect Discovery 1.0, section 4).
 func (o *OIDC) readDiscovery(ctx context.Context) (d discovery, err error) {
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12}
+	config := outbound.Lenient(providerTimeout)
+	config.TLS = outbound.Trust(nil)
 	if o.CAFile != "" {
 		pem, err := textfile.ReadPEM(o.CAFile)
 		if err != nil {
 			return d, err
 		}
-		if transport.TLSClientConfig.RootCAs, err = certificate.ParseAuthorities(pem); err != nil {
+		if config.TLS.RootCAs, err = certificate.ParseAuthorities(pem); err != nil {
 			return d, fmt.Errorf("%s: %w", o.CAFile, err)
 		}
 	}
-	client := &http.Client{Transport: shortAnswers{transport}, Timeout: providerTimeout}
+	client := outbound.NewClient(config)
+	client.Transport = shortAnswers{client.Transport}
 	ctx = oidc.ClientContext(ctx, client)
 	provider, err := oidc.NewProvider(ctx, o.Issuer)
 	// The document has the same URL with and without a slash at the end of the issuer.

@@ -14,7 +14,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -30,6 +29,7 @@ import (
 	"tumbler/cli/pki"
 	"tumbler/durable"
 	"tumbler/internal/installation"
+	"tumbler/internal/outbound"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -323,7 +323,7 @@ sealing: {key_file: sealing.key}
 }
 
 func (c *Cluster) attach(n *Node) {
-	n.cluster, n.Dir, n.HTTP = c, c.Path(fmt.Sprintf("node-%d", n.Number)), &http.Client{Timeout: 5 * time.Second}
+	n.cluster, n.Dir, n.HTTP = c, c.Path(fmt.Sprintf("node-%d", n.Number)), outbound.NewClient(outbound.Lenient(5*time.Second))
 }
 
 // ClientConfig returns an operator's access to the nodes. The client tries them in this order.

@@ -17,7 +17,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/cli/command"
-	"tumbler/internal/proxy"
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
 )
 
@@ -63,14 +63,13 @@ func readCA(path, name string) (string, error) {
 
 // newPatientClient returns a client that trusts the PEM in ca, or this machine's CAs for "".
 func newPatientClient(name, ca string) *patientClient {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	config := outbound.Trust(nil)
 	if ca != "" {
 		config.RootCAs, _ = certificate.ParseAuthorities([]byte(ca))
 	}
-	return &patientClient{name: name, onWait: func(string) {}, http: &http.Client{
-		Transport: proxy.NewTransport(&http.Transport{TLSClientConfig: config, MaxIdleConnsPerHost: keysAtOnce}, 3*time.Second), Timeout: time.Minute,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the token would go along
-	}}
+	return &patientClient{name: name, onWait: func(string) {}, http: outbound.NewClient(outbound.Config{
+		TLS: config, Proxy: outbound.ProxyFirst(3 * time.Second), AnyAddress: true, Timeout: time.Minute, MaxIdlePerHost: keysAtOnce,
+	})}
 }
 
 // announceWaiting makes the client tell the user when it first waits.

@@ -23,6 +23,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bucketflags"
 	"tumbler/internal/installation"
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
@@ -343,7 +344,9 @@ func askNode(ctx context.Context, config node.Config) (status node.SetupStatus, 
 	if err != nil {
 		return status, err
 	}
-	answer, err := http.DefaultClient.Do(request)
+	health := outbound.NewClient(outbound.Lenient(0))
+	defer health.CloseIdleConnections()
+	answer, err := health.Do(request)
 	if err != nil {
 		return status, err
 	}

@@ -40,6 +40,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
 	"tumbler/strictjson"
 )
@@ -89,11 +90,9 @@ func New(address, caFile string) (*Service, error) {
 			return nil, fmt.Errorf("%s: %s: %w", EnvCA, caFile, err)
 		}
 	}
-	return &Service{strings.TrimRight(u.String(), "/"), &http.Client{
-		Timeout:       responseTimeout,
-		Transport:     &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, ForceAttemptHTTP2: true},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}}, nil
+	return &Service{strings.TrimRight(u.String(), "/"), outbound.NewClient(outbound.Config{
+		TLS: config, Proxy: outbound.ProxyOnly(), AnyAddress: true, Timeout: responseTimeout, HTTP2: true,
+	})}, nil
 }
 
 func isLoopback(host string) bool {

@@ -17,11 +17,11 @@ import (
 	"net/netip"
 	"net/url"
 	"regexp"
-	"slices"
 	"syscall"
 	"time"
 
 	"tumbler/certificate"
+	"tumbler/internal/outbound"
 	"tumbler/keystore"
 	"tumbler/label"
 )
@@ -61,36 +61,14 @@ func (p Policy) Parse(what, text string) (*url.URL, error) {
 	return u, nil
 }
 
-var (
-	errForbidden = errors.New("a keystore cannot have a link-local, multicast or unspecified address, or that of a metadata service")
-
-	// metadataServices are the addresses of clouds' metadata services that are not link-local.
-	metadataServices = []netip.Prefix{
-		netip.MustParsePrefix("fd00:ec2::/32"), netip.MustParsePrefix("fd20:ce::254/128"), netip.MustParsePrefix("100.100.100.200/32"),
-		netip.MustParsePrefix("168.63.129.16/32"), netip.MustParsePrefix("192.0.0.192/32"),
-	}
-	nat64 = netip.MustParsePrefix("64:ff9b::/96") // RFC 6052
-)
+const errForbidden = outbound.ForbiddenError("a keystore")
 
 // IsForbidden reports whether a node must not connect to an address that a user has given.
-func IsForbidden(a netip.Addr) bool {
-	if a = a.WithZone("").Unmap(); nat64.Contains(a) {
-		a = netip.AddrFrom4([4]byte(a.AsSlice()[12:]))
-	}
-	return a.IsLinkLocalUnicast() || a.IsMulticast() || a.IsUnspecified() || slices.ContainsFunc(metadataServices, func(p netip.Prefix) bool { return p.Contains(a) })
-}
-
-// checkAddress runs after a name is resolved, so a name cannot hide a forbidden address.
-func checkAddress(_, address string, _ syscall.RawConn) error {
-	if a, err := netip.ParseAddrPort(address); err != nil || IsForbidden(a.Addr()) {
-		return errForbidden
-	}
-	return nil
-}
+func IsForbidden(a netip.Addr) bool { return outbound.IsForbidden(a) }
 
 // Client sends requests to the endpoints of one keystore. It repeats no request that may have
 // changed something.
-type Client struct{ transport *http.Transport }
+type Client struct{ transport outbound.Transport }
 
 // NewClient returns a client. ca has the PEM certificates that verify the endpoints; "": those of
 // the policy.
@@ -100,11 +78,11 @@ func (p Policy) NewClient(ca string) (_ *Client, err error) {
 			return nil, fmt.Errorf("%w: the CA %s is not a list of certificates in PEM format", keystore.ErrConfiguration, whereCA)
 		}
 	}
-	return &Client{&http.Transport{
-		DialContext:     (&net.Dialer{Timeout: connectTimeout, Control: checkAddress}).DialContext,
-		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: p.Authorities}, TLSHandshakeTimeout: connectTimeout,
-		MaxResponseHeaderBytes: maxHeaders, DisableCompression: true, MaxIdleConnsPerHost: 64, IdleConnTimeout: 15 * time.Second,
-	}}, nil
+	return &Client{outbound.NewTransport(outbound.Config{
+		TLS: outbound.Trust(p.Authorities), Proxy: outbound.NoProxy(), Forbidden: errForbidden,
+		DialTimeout: connectTimeout, HandshakeTimeout: connectTimeout, IdleTimeout: 15 * time.Second,
+		NoCompression: true, MaxIdlePerHost: 64, MaxHeaderBytes: maxHeaders,
+	})}, nil
 }
 
 // Close closes the idle connections.

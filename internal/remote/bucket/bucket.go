@@ -10,7 +10,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"crypto/tls"
 	"encoding/hex"
 	"encoding/xml"
 	"errors"
@@ -19,11 +18,9 @@ import (
 	"maps"
 	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -31,6 +28,7 @@ import (
 	"github.com/aws/smithy-go/encoding/httpbinding"
 
 	"tumbler/internal/format/increment"
+	"tumbler/internal/outbound"
 	"tumbler/keystore/endpoint"
 )
 
@@ -45,7 +43,7 @@ type Bucket struct {
 	config      Config
 	endpoint    *url.URL
 	credentials aws.Credentials
-	transport   *http.Transport
+	transport   outbound.Transport
 
 	refusesConditions atomic.Bool // the service has taken an object only without If-None-Match
 }
@@ -70,11 +68,11 @@ func Open(c Config) (*Bucket, error) {
 	if c.NameInHost {
 		address.Host = c.Name + "." + address.Host
 	}
-	return &Bucket{config: c, endpoint: address, credentials: credentials, transport: &http.Transport{
-		DialContext: dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities},
-		MaxResponseHeaderBytes: 64 << 10, DisableCompression: true, MaxIdleConnsPerHost: parallelReads,
-		IdleConnTimeout: idleTimeout / 2, ExpectContinueTimeout: time.Second,
-	}}, nil
+	return &Bucket{config: c, endpoint: address, credentials: credentials, transport: outbound.NewTransport(outbound.Config{
+		TLS: outbound.Trust(authorities), Proxy: outbound.NoProxy(), Forbidden: errForbidden, WrapDial: watched,
+		DialTimeout: idleTimeout, IdleTimeout: idleTimeout / 2, ContinueTimeout: time.Second,
+		NoCompression: true, MaxIdlePerHost: parallelReads, MaxHeaderBytes: 64 << 10,
+	})}, nil
 }
 
 // Close closes the idle connections.
@@ -83,24 +81,21 @@ func (b *Bucket) Close() { b.transport.CloseIdleConnections() }
 // URL returns s3://BUCKET/KEY.
 func (b *Bucket) URL(key string) string { return b.config.URL(key) }
 
-var errForbidden = errors.New("a bucket cannot have a link-local, multicast or unspecified address, or that of a metadata service")
+const errForbidden = outbound.ForbiddenError("a bucket")
 
-func dial(ctx context.Context, network, address string) (net.Conn, error) {
-	dialer := net.Dialer{Timeout: idleTimeout, Control: func(_, resolved string, _ syscall.RawConn) error {
-		if a, err := netip.ParseAddrPort(resolved); err != nil || endpoint.IsForbidden(a.Addr()) {
-			return errForbidden
+// watched makes dial return a watchedConn, and resolve the names below localhost.
+func watched(dial outbound.Dial) outbound.Dial {
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
+		// Such a name means this machine (RFC 6761, section 6.3), but not every resolver knows that.
+		if host, port, _ := net.SplitHostPort(address); strings.HasSuffix(host, ".localhost") {
+			address = net.JoinHostPort("localhost", port)
 		}
-		return nil
-	}}
-	// Such a name means this machine (RFC 6761, section 6.3), but not every resolver knows that.
-	if host, port, _ := net.SplitHostPort(address); strings.HasSuffix(host, ".localhost") {
-		address = net.JoinHostPort("localhost", port)
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return watchedConn{conn}, nil
 	}
-	conn, err := dialer.DialContext(ctx, network, address)
-	if err != nil {
-		return nil, err
-	}
-	return watchedConn{conn}, nil
 }
 
 // watchedConn fails after idleTimeout without traffic. A write also extends the time of a waiting

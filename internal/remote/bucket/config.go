@@ -16,8 +16,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 
 	"tumbler/certificate"
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
-	"tumbler/keystore/endpoint"
 )
 
 // DefaultRegion is the region that services without regions expect in a signature.
@@ -84,7 +84,7 @@ func ParseEndpoint(text string) (*url.URL, error) {
 		return nil, errors.New("the endpoint is not a URL such as https://s3.example.com, without user, password, path and query")
 	}
 	address, _ := netip.ParseAddr(u.Hostname())
-	if endpoint.IsForbidden(address) {
+	if outbound.IsForbidden(address) {
 		return nil, errForbidden
 	}
 	if u.Scheme != "https" && (u.Scheme != "http" || !address.IsLoopback() && u.Hostname() != "localhost") {

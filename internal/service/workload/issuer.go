@@ -6,26 +6,22 @@ import (
 	"crypto/ed25519"
 	"crypto/fips140"
 	"crypto/rsa"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/netip"
 	"net/url"
 	"strings"
-	"syscall"
 
 	"github.com/go-jose/go-jose/v4"
 
 	"tumbler/certificate"
 	"tumbler/fsm"
-	"tumbler/internal/proxy"
-	"tumbler/keystore/endpoint"
+	"tumbler/internal/outbound"
 	"tumbler/label"
 )
 
@@ -91,14 +87,14 @@ func checkCertificates(field, text string) error {
 	return nil
 }
 
-var errForbiddenAddress = errors.New("an issuer cannot have a link-local, multicast or unspecified address, or that of a metadata service")
+const errForbiddenAddress = outbound.ForbiddenError("an issuer")
 
 func checkURL(field, text string) error {
 	u, err := url.Parse(text)
 	if err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil || len(text) > maxURL {
 		return fmt.Errorf("%s: want a URL that begins with https://, without a user and a password", field)
 	}
-	if address, _ := netip.ParseAddr(u.Hostname()); endpoint.IsForbidden(address) {
+	if address, _ := netip.ParseAddr(u.Hostname()); outbound.IsForbidden(address) {
 		return fmt.Errorf("%s: %w", field, errForbiddenAddress)
 	}
 	return nil
@@ -227,18 +223,13 @@ func fetchKeys(ctx context.Context, i fsm.Issuer) ([]jose.JSONWebKey, error) {
 
 // newClient returns a client that follows no redirect, and calls no metadata service.
 func newClient(ca string) (_ http.RoundTripper, err error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	config := outbound.Trust(nil)
 	if ca != "" {
 		config.RootCAs, err = certificate.ParseAuthorities([]byte(ca))
 	}
-	dialer := &net.Dialer{Control: func(_, address string, _ syscall.RawConn) error {
-		if a, err := netip.ParseAddrPort(address); err != nil || endpoint.IsForbidden(a.Addr()) {
-			return errForbiddenAddress
-		}
-		return nil
-	}}
-	direct := &http.Transport{DialContext: dialer.DialContext, TLSClientConfig: config, DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10}
-	return proxy.NewTransport(direct, fetchTimeout/2), err
+	return outbound.NewTransport(outbound.Config{
+		TLS: config, Proxy: outbound.ProxyFirst(fetchTimeout / 2), Forbidden: errForbiddenAddress, NoKeepAlive: true, MaxHeaderBytes: 64 << 10,
+	}), err
 }
 
 func get(ctx context.Context, client http.RoundTripper, address string) ([]byte, error) {

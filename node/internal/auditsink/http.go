@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
 )
 
@@ -117,14 +118,10 @@ func (r *httpReceiver) renewClient() error {
 	if r.client != nil {
 		r.client.CloseIdleConnections()
 	}
-	r.created, r.client = time.Now(), &http.Client{
-		Timeout: ioTimeout,
-		Transport: &http.Transport{
-			TLSClientConfig: settings, Proxy: http.ProxyFromEnvironment, MaxResponseHeaderBytes: maxHeaders,
-			TLSHandshakeTimeout: ioTimeout, IdleConnTimeout: ioTimeout, ForceAttemptHTTP2: true,
-		},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the log is only for the configured receiver
-	}
+	r.created, r.client = time.Now(), outbound.NewClient(outbound.Config{
+		TLS: settings, Proxy: outbound.ProxyOnly(), AnyAddress: true,
+		Timeout: ioTimeout, HandshakeTimeout: ioTimeout, IdleTimeout: ioTimeout, HTTP2: true, MaxHeaderBytes: maxHeaders,
+	})
 	return nil
 }
 

@@ -18,7 +18,7 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/internal/proxy"
+	"tumbler/internal/outbound"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -159,12 +159,9 @@ func (t *Transit) askEach(action string, attempt func(transitPost) error) (isTem
 }
 
 func newClient(authorities *x509.CertPool) *http.Client {
-	direct := &http.Transport{TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, DisableKeepAlives: true}
-	return &http.Client{
-		Transport:     proxy.NewTransport(direct, transitTimeout/2),
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the token is only for the configured servers
-		Timeout:       transitTimeout,
-	}
+	return outbound.NewClient(outbound.Config{
+		TLS: outbound.Trust(authorities), Proxy: outbound.ProxyFirst(transitTimeout / 2), AnyAddress: true, Timeout: transitTimeout, NoKeepAlive: true,
+	})
 }
 
 func (t *Transit) post(client *http.Client, address, action, token string, in transitData) (none transitData, _ error) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
@@ -20,6 +19,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/fsm"
+	"tumbler/internal/outbound"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 )
@@ -123,13 +123,9 @@ func (s *Sender) httpClient(w *webhook) (*http.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &http.Client{
-		Transport: &http.Transport{
-			TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: authorities}, Proxy: http.ProxyFromEnvironment,
-			DisableKeepAlives: true, MaxResponseHeaderBytes: maxHeaders, ForceAttemptHTTP2: true,
-		},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // the notification is only for the configured receiver
-	}, nil
+	return outbound.NewClient(outbound.Config{
+		TLS: outbound.Trust(authorities), Proxy: outbound.ProxyOnly(), AnyAddress: true, HTTP2: true, NoKeepAlive: true, MaxHeaderBytes: maxHeaders,
+	}), nil
 }
 
 // sign returns the header webhook-signature of Standard Webhooks 1.0, with a signature for each

@@ -1,9 +1,4 @@
-// Package proxy sends HTTPS requests through the proxy that HTTPS_PROXY and NO_PROXY name.
-//
-// Many machines have a proxy for the internet, which cannot reach the servers of their own network.
-// So if the proxy gives no connection to a server, the request goes to that server directly. TLS
-// runs from end to end on both ways, so the proxy sees no content.
-package proxy
+package outbound
 
 import (
 	"context"
@@ -17,25 +12,55 @@ import (
 	"time"
 )
 
-// Transport is an http.RoundTripper that tries the proxy first. It never sends a request twice. It
-// is safe for concurrent use.
-type Transport struct {
+// ProxyRule says how a client uses the proxy that HTTPS_PROXY and NO_PROXY name. The zero value is
+// NoProxy. TLS runs from end to end, so a proxy sees no content.
+type ProxyRule struct {
+	usesProxy, fallsBack bool
+	patience             time.Duration
+}
+
+// NoProxy connects directly, whatever the environment says.
+func NoProxy() ProxyRule { return ProxyRule{} }
+
+// ProxyOnly uses the proxy if the environment names one for the server, and fails if the proxy
+// fails.
+func ProxyOnly() ProxyRule { return ProxyRule{usesProxy: true} }
+
+// ProxyFirst connects directly if the proxy gives no connection. Many machines have a proxy for the
+// internet, which cannot reach the servers of their own network.
+//
+// The client waits for a connection through the proxy, with its TLS handshake, for as long as
+// patience, but at most for half of the time that a request has left. A request with a body must
+// have GetBody.
+func ProxyFirst(patience time.Duration) ProxyRule {
+	return ProxyRule{usesProxy: true, fallsBack: true, patience: patience}
+}
+
+func (r ProxyRule) apply(t *http.Transport) Transport {
+	if r.fallsBack {
+		return newProxyFirst(t, r.patience)
+	}
+	if r.usesProxy {
+		t.Proxy = http.ProxyFromEnvironment
+	}
+	return t
+}
+
+// proxyFirst is the Transport for the rule ProxyFirst. It never sends a request twice.
+type proxyFirst struct {
 	direct, viaProxy *http.Transport
 	patience         time.Duration
 	isDirect         sync.Map // has the host:port of each server that only a direct connection reaches
 }
 
-// NewTransport returns a Transport with the settings of direct. It waits for a connection through
-// the proxy, with its TLS handshake, for as long as patience, but at most for half of the time that
-// a request has left.
-func NewTransport(direct *http.Transport, patience time.Duration) *Transport {
+func newProxyFirst(direct *http.Transport, patience time.Duration) *proxyFirst {
 	viaProxy := direct.Clone()
 	viaProxy.Proxy = http.ProxyFromEnvironment
-	return &Transport{direct: direct, viaProxy: viaProxy, patience: patience}
+	return &proxyFirst{direct: direct, viaProxy: viaProxy, patience: patience}
 }
 
 // RoundTrip sends a request. A request with a body must have GetBody.
-func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t *proxyFirst) RoundTrip(r *http.Request) (*http.Response, error) {
 	proxy, _ := t.viaProxy.Proxy(r) // an invalid setting names no proxy
 	if _, isDirect := t.isDirect.Load(r.URL.Host); proxy == nil || isDirect {
 		answer, err := t.direct.RoundTrip(r)
@@ -65,7 +90,7 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 var errSlow = errors.New("no connection in time")
 
 // tryProxy sends a request through the proxy. If connected is false, nothing was sent.
-func (t *Transport) tryProxy(r *http.Request) (_ *http.Response, connected bool, _ error) {
+func (t *proxyFirst) tryProxy(r *http.Request) (_ *http.Response, connected bool, _ error) {
 	const dialing, hasConnection, late = 0, 1, 2
 	var state atomic.Int32
 	ctx, cancel := context.WithCancelCause(r.Context())
@@ -105,7 +130,7 @@ func (b body) Close() error {
 }
 
 // CloseIdleConnections closes the connections that no request uses.
-func (t *Transport) CloseIdleConnections() {
+func (t *proxyFirst) CloseIdleConnections() {
 	t.direct.CloseIdleConnections()
 	t.viaProxy.CloseIdleConnections()
 }

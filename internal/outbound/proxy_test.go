@@ -1,4 +1,4 @@
-package proxy
+package outbound
 
 import (
 	"io"
@@ -57,7 +57,7 @@ func TestARequestArrivesOnceWhateverTheProxyDoes(t *testing.T) {
 			defer proxy.CloseClientConnections()
 			direct := server.Client().Transport.(*http.Transport)
 			direct.DisableKeepAlives = true
-			transport := NewTransport(direct, c.patience)
+			transport := newProxyFirst(direct, c.patience)
 			transport.viaProxy.Proxy = http.ProxyURL(&url.URL{Scheme: "http", Host: proxy.Listener.Addr().String()})
 			client := &http.Client{Transport: transport}
 
@@ -96,7 +96,7 @@ func TestASilentProxyLeavesTimeForTheDirectConnection(t *testing.T) {
 	proxy := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
 	defer proxy.Close()
 	defer proxy.CloseClientConnections()
-	transport := NewTransport(server.Client().Transport.(*http.Transport), time.Hour)
+	transport := newProxyFirst(server.Client().Transport.(*http.Transport), time.Hour)
 	transport.viaProxy.Proxy = http.ProxyURL(&url.URL{Scheme: "http", Host: proxy.Listener.Addr().String()})
 	answer, err := (&http.Client{Transport: transport, Timeout: 10 * time.Second}).Get(server.URL)
 	if err != nil {
