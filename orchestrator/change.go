@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -358,7 +359,8 @@ func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 		}
 		return key.Tried >= asked, err
 	}
-	for done, pause := false, waitInterval; ; pause = min(pause+waitInterval/2, 10*waitInterval) {
+	backoff := retry.Backoff{First: waitInterval, Longest: 10 * waitInterval, Step: waitInterval / 2}
+	for done, tries := false, 1; ; tries++ {
 		err := s.own(ctx, true, func(c *call) (err error) {
 			done, err = isDone(c)
 			return err
@@ -366,10 +368,8 @@ func (s *Service) waitForKeystores(ctx context.Context, result *Result) {
 		if done || err != nil {
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, backoff.Pause(tries)) {
 			return
-		case <-time.After(pause):
 		}
 	}
 }

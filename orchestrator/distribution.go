@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 	"tumbler/kms"
 )
 
@@ -166,10 +167,7 @@ func (t *turn) watchKey(ctx context.Context) (stop func()) {
 			if k, err := loadCurrent[Key](outdated, t.Service, t.key.ID); err == nil && k.Edition != t.key.Edition {
 				cancel()
 			}
-			select {
-			case <-outdated.Done():
-			case <-time.After(watchInterval):
-			}
+			retry.Sleep(outdated, watchInterval)
 		}
 	})
 	return func() {

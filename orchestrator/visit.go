@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 	"tumbler/keystore"
 	"tumbler/kms"
 )
@@ -171,8 +172,8 @@ func (held *Copy) isLeaving() bool { return held.Removed || held.Store.Closing !
 
 func (t *turn) recordFailure(held *Copy, err error) {
 	held.InSync = false
-	held.Next = t.now + fsm.Time(min(firstRetry<<min(held.Failures, 16), t.longestPause(held)))
 	held.Failures, held.Detail = held.Failures+1, describeFailure(err)
+	held.Next = t.now + fsm.Time(retry.Backoff{First: firstRetry, Longest: t.longestPause(held)}.Pause(int(held.Failures)))
 }
 
 func (t *turn) longestPause(held *Copy) time.Duration {

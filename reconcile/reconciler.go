@@ -39,6 +39,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 )
 
 // Reconciler lets the crypto unit of this node take its steps in the current rotation, and apply
@@ -78,10 +79,8 @@ func (r *Reconciler) watchClock(ctx context.Context) {
 		if err := r.config.Unit.CheckClock(); err != nil {
 			r.config.Logger.Warn("the crypto unit could not check its clock, will try again", "error", err)
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, time.Minute) {
 			return
-		case <-time.After(time.Minute):
 		}
 	}
 }

@@ -40,6 +40,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 )
 
 // Runner rewraps the partitions that this node's unit owns, and verifies those that are assigned to
@@ -102,15 +103,15 @@ func (r *Runner) Run(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("rewrap: reading the replicated state: %w", err)
 		}
-		var retry <-chan time.Time
+		var due <-chan time.Time
 		if delay > 0 {
-			retry = time.After(delay)
+			due = time.After(delay)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
-		case <-retry:
+		case <-due:
 		case e := <-r.results:
 			r.handleResult(e)
 		}
@@ -264,8 +265,8 @@ const maxDoublings = 5
 // backOff postpones the job after a failure. Each delay is twice as long as the previous one, up to
 // maxDoublings times.
 func (s *retryState) backOff(err error, now time.Time, delay time.Duration) {
-	s.retryAt = now.Add(delay << min(s.attempts, maxDoublings))
 	s.attempts++
+	s.retryAt = now.Add(retry.Backoff{First: delay, Longest: delay << maxDoublings}.Pause(s.attempts))
 	s.undecryptable = nil
 	var bad *undecryptableError
 	if errors.As(err, &bad) {

@@ -20,6 +20,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/internal/outbound"
+	"tumbler/internal/retry"
 )
 
 // maxResponseSize is the largest size of an answer, in bytes. The largest answers are receipts,
@@ -106,9 +107,7 @@ func (t *transport) call(ctx context.Context, r request, result any) error {
 		if !isBusy(err) || try == maxBusyAttempts {
 			return err
 		}
-		select {
-		case <-time.After(busyRetryDelay):
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, busyRetryDelay) {
 			return err
 		}
 	}

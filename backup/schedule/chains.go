@@ -16,6 +16,7 @@ import (
 	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 )
 
 // A chain is long when it has maxChainLength increments, or as many bytes as its backup and at
@@ -109,7 +110,7 @@ func (k *chainKeeper) chainOf(place increment.Place, e entry) increment.Chain {
 // write saves the changes until ctx ends. It waits half of Config.NewKeysWithin between two
 // increments: a change that just misses one waits that long, and the other half is for writing.
 func (k *chainKeeper) write(ctx context.Context) {
-	for sleep(ctx, beat.Until(pollInterval)) {
+	for retry.Sleep(ctx, beat.Until(pollInterval)) {
 		k.mu.Lock()
 		before, base := k.shown, k.newest()
 		k.claimed = increment.FolderOf(base.name)

@@ -17,6 +17,7 @@ import (
 	"tumbler/backup"
 	"tumbler/internal/beat"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 )
 
 // BucketConfig says where the further copies go.
@@ -137,8 +138,8 @@ func (c *copier) key(unit string, e entry) string { return c.folder(unit) + "/" 
 
 func (c *copier) run(ctx context.Context, recheck time.Duration) {
 	readAt := time.Now()
-	longestPause := cmp.Or(c.config.NewKeysWithin/2, min(lastRetry, c.config.Every))
-	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); {
+	backoff := retry.Backoff{First: firstRetry, Longest: min(lastRetry, cmp.Or(c.config.NewKeysWithin/2, c.config.Every))}
+	for pause, failures := time.Duration(0), 0; retry.Sleep(ctx, pause); {
 		pause = beat.Until(pollInterval)
 		if time.Since(readAt) > recheck { // the step reads the copies back once more
 			c.copied, readAt = nil, time.Now()
@@ -148,10 +149,11 @@ func (c *copier) run(ctx context.Context, recheck time.Duration) {
 		}
 		err := c.step(ctx)
 		if err == nil || ctx.Err() != nil {
-			retry = firstRetry
+			failures = 0
 			continue
 		}
-		pause, retry = min(retry, longestPause), min(2*retry, lastRetry)
+		failures++
+		pause = backoff.Pause(failures)
 		c.change(func(s *BucketStatus) { s.Error = err.Error() })
 		c.config.Logger.Error("cannot copy a backup to the bucket, will try again", "in", pause.String(), "error", err)
 	}

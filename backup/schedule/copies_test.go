@@ -22,6 +22,7 @@ import (
 
 	"tumbler/backup"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 	"tumbler/tests/fixtures/daemon"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/s3server"
@@ -104,7 +105,7 @@ func (b *bucketTest) start(config Config) {
 
 func (b *bucketTest) waitFor(what string, holds func(Status) bool) {
 	b.t.Helper()
-	for start := time.Now(); !holds(b.Status()); sleep(b.t.Context(), 20*time.Millisecond) {
+	for start := time.Now(); !holds(b.Status()); retry.Sleep(b.t.Context(), 20*time.Millisecond) {
 		daemon.Check(b.t)
 		if time.Since(start) > time.Minute {
 			b.t.Fatalf("waited for %s: %+v %+v, objects %v", what, b.Status(), b.Status().Bucket, b.objects())

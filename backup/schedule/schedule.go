@@ -36,6 +36,7 @@ import (
 	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 )
 
 // Config configures a Schedule.
@@ -238,20 +239,11 @@ func (s *Schedule) Run(ctx context.Context) {
 	}
 }
 
-// sleep reports whether the time has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
-
 func (s *Schedule) loop(ctx context.Context) {
 	var dir directory
 	var retryAt, extraAt time.Time // retryAt is zero unless the last attempt has failed
-	for pause, retry := time.Duration(0), firstRetry; sleep(ctx, pause); pause = beat.Until(pollInterval) {
+	backoff := retry.Backoff{First: firstRetry, Longest: min(lastRetry, s.config.Every)}
+	for pause, failures := time.Duration(0), 0; retry.Sleep(ctx, pause); pause = beat.Until(pollInterval) {
 		identity, ready := s.config.Node.Unit()
 		if identity != dir.unit || isGone(s.last) || isGone(s.lastRegular) || isGone(s.lastDamaged) { // also at the start, and after the unit was zeroized
 			dir = directory{path: s.config.Dir, unit: identity}
@@ -282,11 +274,12 @@ func (s *Schedule) loop(ctx context.Context) {
 		extraAt = started.Add(s.pace(cost))
 		s.reviewNext(ctx, dir) // also if one attempt follows the other
 		if err == nil || ctx.Err() != nil {
-			retryAt, retry = time.Time{}, firstRetry
+			retryAt, failures = time.Time{}, 0
 			continue
 		}
-		wait := min(retry, s.config.Every)
-		retryAt, retry = time.Now().Add(wait), min(2*retry, lastRetry)
+		failures++
+		wait := backoff.Pause(failures)
+		retryAt = time.Now().Add(wait)
 		s.change(func(status *Status) { status.Error = err.Error() })
 		s.config.Logger.Error("the scheduled backup failed, will try again", "in", wait.String(), "error", err)
 	}

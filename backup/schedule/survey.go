@@ -15,6 +15,7 @@ import (
 	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 )
 
 // A chainVerdict is the result of the last look at a chain. It is zero if that look is still due.
@@ -86,7 +87,7 @@ func (k *chainKeeper) findings() (all []Finding, problem string) {
 // watch surveys the place from time to time, until ctx ends.
 func (k *chainKeeper) watch(ctx context.Context, recheck time.Duration) {
 	readAt, rivalsAt := time.Now(), time.Time{}
-	for sleep(ctx, beat.Until(pollInterval)) {
+	for retry.Sleep(ctx, beat.Until(pollInterval)) {
 		interval := min(reviewRetry, recheck)
 		if found, _ := k.findings(); k.isBucket && !slices.ContainsFunc(found, Finding.isWarning) {
 			interval = min(tidyInterval, recheck)

@@ -11,6 +11,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/internal/operation/auditsearch"
+	"tumbler/internal/retry"
 )
 
 // followPause is the time between two requests of --follow. Each request has an entry in the log.
@@ -69,10 +70,7 @@ func (s *search) follow(ctx context.Context) error {
 			command.PrintLine(s.Streams.Err, "The cluster does not respond (%v). Waiting....", err)
 		}
 		if waiting = err != nil; !more {
-			select {
-			case <-time.After(followPause):
-			case <-ctx.Done():
-			}
+			retry.Sleep(ctx, followPause)
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 )
 
 func exposedCommand(s command.Streams) *urfave.Command {
@@ -87,11 +88,10 @@ func readExposure(ctx context.Context, i *command.Invocation, kind string) (clie
 
 // waitUntilRenewed returns the list of one kind as soon as it is empty.
 func waitUntilRenewed(ctx context.Context, i *command.Invocation, kind string) (client.Exposure, error) {
-	for pause := 100 * time.Millisecond; ; pause = min(2*pause, 2*time.Second) {
-		select {
-		case <-ctx.Done():
+	backoff := retry.Backoff{First: 100 * time.Millisecond, Longest: 2 * time.Second}
+	for tries := 1; ; tries++ {
+		if !retry.Sleep(ctx, backoff.Pause(tries)) {
 			return client.Exposure{}, command.ErrInterrupted
-		case <-time.After(pause):
 		}
 		if list, err := i.Admin.Exposure(ctx, kind, ""); err != nil || len(list.Groups) == 0 {
 			return list, err

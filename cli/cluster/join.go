@@ -9,6 +9,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 )
 
 func joinCommand(s command.Streams) *urfave.Command {
@@ -56,10 +57,8 @@ func showJoinProgress(ctx context.Context, i *command.Invocation) (stop func()) 
 		progress := i.NewProgress()
 		defer progress.Stop()
 		for {
-			select {
-			case <-ctx.Done():
+			if !retry.Sleep(ctx, 500*time.Millisecond) {
 				return
-			case <-time.After(500 * time.Millisecond):
 			}
 			if status, err := i.Admin.StatusOfFirstAddress(ctx); err == nil && status.Node.Joining {
 				progress.ShowState(status.Node.NotReady)

@@ -11,6 +11,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 )
 
 func upgradeCommands(s command.Streams) *urfave.Command {
@@ -92,10 +93,8 @@ func readUpgrade(ctx context.Context, i *command.Invocation) (client.Status, upg
 		if err != nil || !mayLearnMore || time.Since(start) > releasesTimeout {
 			return s, u, err
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, 200*time.Millisecond) {
 			return s, u, ctx.Err()
-		case <-time.After(200 * time.Millisecond):
 		}
 	}
 }

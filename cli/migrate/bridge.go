@@ -8,6 +8,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 	service "tumbler/kms"
 )
 
@@ -19,14 +20,13 @@ const (
 // throughBridge repeats a call while the old service limits the rate of the nodes, or is away.
 func throughBridge(ctx context.Context, patience time.Duration, call func() error) error {
 	began := time.Now()
-	for pause := time.Second; ; pause = min(2*pause, 10*time.Second) {
+	backoff := retry.Backoff{First: time.Second, Longest: 10 * time.Second}
+	for tries := 1; ; tries++ {
 		err := call()
 		if !client.HasReason(err, reasonUnavailable) || time.Since(began) >= patience {
 			return err
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, backoff.Pause(tries)) {
 			return ctx.Err()
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cli/command"
 	"tumbler/internal/outbound"
+	"tumbler/internal/retry"
 	"tumbler/internal/textfile"
 )
 
@@ -82,9 +83,10 @@ func (c *patientClient) announceWaiting(i *command.Invocation) *patientClient {
 // Do returns the answer with its body in memory.
 func (c *patientClient) Do(r *http.Request) (*http.Response, error) {
 	began, faults := time.Now(), 0
-	for pause := 250 * time.Millisecond; ; pause = min(2*pause, 10*time.Second) {
+	backoff := retry.Backoff{First: 250 * time.Millisecond, Longest: 10 * time.Second}
+	for tries := 1; ; tries++ {
 		answer, err := c.doOnce(r)
-		wait := pause
+		wait := backoff.Pause(tries)
 		switch _, isCertificate := errors.AsType[*tls.CertificateVerificationError](err); {
 		case err != nil || c.isKMS && answer.StatusCode == http.StatusInternalServerError:
 			if faults++; faults > maxFaults || isCertificate {
@@ -97,14 +99,12 @@ func (c *patientClient) Do(r *http.Request) (*http.Response, error) {
 			if !c.isKMS {
 				why = complaintIn(answer)
 			}
-			if wait = max(pause, retryAfter(answer.Header)); time.Since(began)+wait > maxWaiting {
+			if wait = max(wait, retryAfter(answer.Header)); time.Since(began)+wait > maxWaiting {
 				return nil, fmt.Errorf("%s would keep a call waiting for more than %v: %.200s", c.name, maxWaiting, why)
 			}
 			c.onWait(why)
 		}
-		select {
-		case <-time.After(wait):
-		case <-r.Context().Done():
+		if !retry.Sleep(r.Context(), wait) {
 			return nil, r.Context().Err()
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 )
 
 // Command returns `tumbler notifications`.
@@ -145,10 +146,7 @@ func follow(ctx context.Context, i *command.Invocation) error {
 				command.PrintLine(i.Streams.Err, "The cluster does not respond (%v). Waiting....", err)
 			}
 			waiting = true
-			select {
-			case <-time.After(retryInterval):
-			case <-ctx.Done():
-			}
+			retry.Sleep(ctx, retryInterval)
 			continue
 		}
 		for _, n := range found.Notifications {

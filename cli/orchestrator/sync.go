@@ -8,6 +8,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/internal/retry"
 )
 
 // The filter for keys that a keystore does not have as it should.
@@ -107,9 +108,7 @@ func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool,
 		if isDone = !v.Syncing && left == 0; isDone || time.Since(lastChange) > patience {
 			return isDone, nil
 		}
-		select {
-		case <-time.After(max(200*time.Millisecond, 3*time.Since(began))): // for a count the node reads all keys, so leave it time for the sync
-		case <-c.ctx.Done():
+		if !retry.Sleep(c.ctx, max(200*time.Millisecond, 3*time.Since(began))) { // for a count the node reads all keys, so leave it time for the sync
 			return false, c.ctx.Err()
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"tumbler/cli/command"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/retry"
 	"tumbler/label"
 	"tumbler/node"
 )
@@ -169,10 +170,8 @@ func (n *nodeChange) waitForNewNode(ctx context.Context, newNode *client.Client,
 		if err == nil || errors.Is(err, client.ErrCertificateRejected) {
 			return status, err
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, time.Second) {
 			return status, fmt.Errorf("%w: nothing was signed. When the new node runs, repeat the command", command.ErrInterrupted)
-		case <-time.After(time.Second):
 		}
 	}
 }

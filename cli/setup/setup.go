@@ -24,6 +24,7 @@ import (
 	"tumbler/cli/internal/bucketflags"
 	"tumbler/internal/installation"
 	"tumbler/internal/outbound"
+	"tumbler/internal/retry"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node"
@@ -324,10 +325,8 @@ func waitForMembership(ctx context.Context, i *command.Invocation, config node.C
 			answered = time.Now()
 			progress.ShowState(status.NotReady)
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, pollInterval) {
 			return status, fmt.Errorf("%w: the node goes on by itself, and `tumbler setup` shows its progress again", command.ErrInterrupted)
-		case <-time.After(pollInterval):
 		}
 	}
 }

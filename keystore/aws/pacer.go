@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"tumbler/internal/retry"
 	"tumbler/keystore"
 
 	"github.com/aws/smithy-go/middleware"
@@ -56,10 +57,7 @@ func (p *pacer) call(ctx context.Context, in middleware.InitializeInput, next mi
 			return out, m, err
 		}
 		if sleep > 0 {
-			select {
-			case <-time.After(sleep):
-			case <-ctx.Done(): // the call then fails at once
-			}
+			retry.Sleep(ctx, sleep) // if ctx ends, the call fails at once
 		}
 		out, m, err = next.HandleInitialize(ctx, in)
 		if !p.learn(operation, isPaced, codeOf(err) == throttled) {

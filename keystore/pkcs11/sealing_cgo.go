@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"tumbler/internal/retry"
 	"tumbler/keystore"
 
 	p11 "github.com/miekg/pkcs11"
@@ -23,6 +24,7 @@ const (
 	sealingTagBits = 128
 	// The pause before a node looks for its token again doubles from the first to the last one.
 	firstPause, lastPause = 20 * time.Millisecond, 320 * time.Millisecond
+	maxTries              = 6
 )
 
 func (k SealingKey) encrypt(plain []byte) ([]byte, error) {
@@ -103,15 +105,16 @@ func (k SealingKey) useWhenPresent(ctx context.Context, s *store, f func(*token)
 		hasTried.Store(true)
 		return k.guard(logIn)
 	}
-	for pause := firstPause; ; pause *= 2 {
+	backoff := retry.Backoff{First: firstPause, Longest: lastPause}
+	for tries := 1; ; tries++ {
 		h, err := s.useAfter(ctx, func(t *token) error { return k.logIn(t, guard) }, func(t *token) (keystore.Holding, error) {
 			hasTried.Store(true) // an earlier login may still hold, and f must run only once
 			return f(t)
 		})
-		if hasTried.Load() || !errors.Is(err, keystore.ErrUnreachable) || ctx.Err() != nil || pause > lastPause {
+		if hasTried.Load() || !errors.Is(err, keystore.ErrUnreachable) || ctx.Err() != nil || tries == maxTries {
 			return h, err
 		}
-		time.Sleep(pause)
+		time.Sleep(backoff.Pause(tries))
 	}
 }
 

@@ -29,6 +29,7 @@ import (
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
+	"tumbler/internal/retry"
 	"tumbler/internal/textfile"
 )
 
@@ -174,7 +175,7 @@ func (c *Client) try(attempt func(n *node, timeout time.Duration) error) error {
 			break
 		}
 		if failures++; failures >= len(c.nodes) {
-			time.Sleep(min(time.Duration(failures)*5*time.Millisecond, maxPause))
+			time.Sleep(retry.Backoff{First: 5 * time.Millisecond, Longest: maxPause, Step: 5 * time.Millisecond}.Pause(failures))
 		}
 	}
 	return ck.CKR_DEVICE_ERROR.With("no node has served the call. The last problem was: %s", problem)

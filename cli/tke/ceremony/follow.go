@@ -12,6 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/retry"
 )
 
 const (
@@ -103,7 +104,7 @@ func (c *Ceremony) follow(ctx context.Context, digest string, done func(*display
 			return status, nil
 		}
 		if status.State == client.StateRewrapping && time.Since(began) > time.Second {
-			pause(ctx, rewrapStatusInterval)
+			retry.Sleep(ctx, rewrapStatusInterval)
 		}
 	}
 }
@@ -145,15 +146,8 @@ func (w *watcher) next(ctx context.Context) (client.RotationStatus, error) {
 			return status, err
 		}
 		w.version = nil
-		pause(ctx, retryInterval)
+		retry.Sleep(ctx, retryInterval)
 	}
-}
-
-// pause waits, or returns when the context ends.
-func pause(ctx context.Context, d time.Duration) {
-	ctx, stop := context.WithTimeout(ctx, d)
-	defer stop()
-	<-ctx.Done()
 }
 
 func (w *watcher) fetch(ctx context.Context) (client.RotationStatus, error) {

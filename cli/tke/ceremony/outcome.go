@@ -15,6 +15,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
+	"tumbler/internal/retry"
 )
 
 const (
@@ -43,7 +44,7 @@ func poll(ctx context.Context, limit time.Duration, check func() (missing string
 			}
 			return err
 		}
-		pause(ctx, unitPollInterval)
+		retry.Sleep(ctx, unitPollInterval)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/internal/format/proposal"
+	"tumbler/internal/retry"
 )
 
 // LacksQuorum reports whether err says that this workstation has too few signature keys, and the
@@ -137,7 +138,7 @@ func (c *Ceremony) FollowProposal(ctx context.Context, p client.Proposal) (clien
 			return p, fmt.Errorf("%w: proposal %s has all its signatures, but cannot go on: %s. The leader keeps trying until %s; to stop that, run `tumbler tke order withdraw %[2]s`",
 				command.ErrIncomplete, p.ID, p.Problem, command.FormatTime(p.Expires))
 		}
-		pause(ctx, unitPollInterval)
+		retry.Sleep(ctx, unitPollInterval)
 		switch now, err := c.Admin.Proposal(ctx, p.ID); {
 		case ctx.Err() != nil:
 			return p, fmt.Errorf("%w: the cluster goes on by itself, and `tumbler tke order list` shows how far it has got", command.ErrInterrupted)

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	ck "tumbler/cryptoki"
+	"tumbler/internal/retry"
 )
 
 // AtOnce is how many objects should move at the same time.
@@ -110,7 +111,8 @@ func (s *Side) call(ctx context.Context, c call) (a answer, err error) {
 // patiently repeats attempt while the side is busy, and marks its refusals.
 func (s *Side) patiently(ctx context.Context, attempt func() error) error {
 	began := time.Now()
-	for pause := 100 * time.Millisecond; ctx.Err() == nil; pause = min(2*pause, 5*time.Second) {
+	backoff := retry.Backoff{First: 100 * time.Millisecond, Longest: 5 * time.Second}
+	for tries := 1; ctx.Err() == nil; tries++ {
 		err := attempt()
 		code, hasCode := errors.AsType[ck.Code](err)
 		switch waited := time.Since(began); {
@@ -131,10 +133,7 @@ func (s *Side) patiently(ctx context.Context, attempt func() error) error {
 		if s.OnWait != nil {
 			s.OnWait(s.named(err))
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-		}
+		retry.Sleep(ctx, backoff.Pause(tries))
 	}
 	return ctx.Err()
 }

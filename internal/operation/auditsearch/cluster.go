@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/internal/retry"
 )
 
 const (
@@ -101,9 +102,7 @@ func (c Cluster) Search(ctx context.Context, q client.AuditQuery) (client.AuditP
 			page.Cursor, err = at.encode()
 			return page, cmp.Or(ctx.Err(), err)
 		}
-		select {
-		case <-time.After(followInterval):
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, followInterval) {
 			return client.AuditPage{}, ctx.Err()
 		}
 	}

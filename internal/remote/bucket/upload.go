@@ -18,6 +18,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"tumbler/internal/retry"
 )
 
 const (
@@ -184,16 +186,15 @@ func (b *Bucket) sendPart(ctx context.Context, u upload, number int, content *io
 	r.query.Set("partNumber", strconv.Itoa(number))
 	r.header.Set("Expect", "100-continue")
 	r.header.Set(name, base64.StdEncoding.EncodeToString(further.Sum(nil)))
+	backoff := retry.Backoff{First: partPause, Longest: 2 * partPause}
 	for attempt := 1; ; attempt++ {
 		header, err := b.send(ctx, r)
 		if !errors.Is(err, errTemporary) || attempt == partAttempts {
 			p.ETag, p.ChecksumSHA256 = header.Get("ETag"), r.header.Get(headerChecksum)
 			return p, err
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, backoff.Pause(attempt)) {
 			return p, err
-		case <-time.After(time.Duration(attempt) * partPause):
 		}
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/internal/retry"
 	"tumbler/keystore"
 	"tumbler/keystore/endpoint"
 )
@@ -93,6 +94,8 @@ type Request struct {
 // maxBusy is how often a call is repeated if the service is too busy to begin with it.
 const maxBusy = 3
 
+var busyBackoff = retry.Backoff{First: 100 * time.Millisecond, Longest: 400 * time.Millisecond}
+
 // Call sends a request, and decodes the answer into result unless that is nil. A *http.Header gets
 // the header. It repeats the request only if the service says that it has done nothing.
 func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
@@ -127,11 +130,8 @@ func (c *Client) Call(ctx context.Context, r Request, result any) (err error) {
 			c.bearer.Drop(bearer)
 			isRenewed = true
 		case RefusalIn(err).Status == http.StatusTooManyRequests && busy < maxBusy:
-			select {
-			case <-time.After(100 * time.Millisecond << busy):
-			case <-ctx.Done():
-			}
 			busy++
+			retry.Sleep(ctx, busyBackoff.Pause(busy))
 		default:
 			return fmt.Errorf("%s: %w", r.What, err)
 		}

@@ -26,6 +26,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
 	"tumbler/internal/format/auditcopy"
+	"tumbler/internal/retry"
 )
 
 // Values of Target.Type.
@@ -263,7 +264,7 @@ func (s *sink) fail(err error) time.Duration {
 	s.failures.Add(1)
 	s.receiver.close()
 	s.rewind()
-	return min(pollInterval<<min(s.attempts-1, 10), maxPause)
+	return retry.Backoff{First: pollInterval, Longest: maxPause}.Pause(s.attempts)
 }
 
 func (s *sink) rewind() {

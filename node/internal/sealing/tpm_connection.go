@@ -13,12 +13,15 @@ import (
 
 	"github.com/google/go-tpm/tpm2"
 	"github.com/google/go-tpm/tpm2/transport"
+
+	"tumbler/internal/retry"
 )
 
 const (
 	tpmSocketTimeout = 20 * time.Second // for one call. The kernel limits the commands for a device
 	// The pause before a command is repeated doubles from the first to the last one.
 	tpmFirstPause, tpmLastPause = 20 * time.Millisecond, 1280 * time.Millisecond
+	tpmMaxTries                 = 8
 )
 
 func (t TPM) connect() (_ transport.TPMCloser, isSocket bool, _ error) {
@@ -53,11 +56,12 @@ type repeater struct{ transport.TPMCloser }
 
 func (r repeater) Send(command []byte) ([]byte, error) {
 	const codeAt, headerSize = 6, 10
-	for pause := tpmFirstPause; ; pause *= 2 {
+	backoff := retry.Backoff{First: tpmFirstPause, Longest: tpmLastPause}
+	for tries := 1; ; tries++ {
 		answer, err := r.TPMCloser.Send(command)
-		if len(answer) < headerSize || pause > tpmLastPause || !slices.Contains(busyCodes, tpm2.TPMRC(binary.BigEndian.Uint32(answer[codeAt:]))) {
+		if len(answer) < headerSize || tries == tpmMaxTries || !slices.Contains(busyCodes, tpm2.TPMRC(binary.BigEndian.Uint32(answer[codeAt:]))) {
 			return answer, err
 		}
-		time.Sleep(pause)
+		time.Sleep(backoff.Pause(tries))
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"time"
@@ -18,6 +17,7 @@ import (
 	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 )
 
 // Receiver says where notifications go. The files are read for each request.
@@ -148,10 +148,7 @@ func (s *Sender) serve(ctx context.Context, w *webhook) {
 		if ctx.Err() != nil {
 			return
 		}
-		select {
-		case <-time.After(s.fail(w, err)):
-		case <-ctx.Done():
-		}
+		retry.Sleep(ctx, s.fail(w, err))
 	}
 }
 
@@ -208,8 +205,8 @@ func (s *Sender) fail(w *webhook, err error) time.Duration {
 	if f.attempts == 0 {
 		f.since = now
 	}
-	pause := min(s.pause<<min(f.attempts, 20), maxPause)
-	pause += time.Duration(rand.Int64N(int64(pause)/4 + 1)) // so that several webhooks do not call a receiver at the same moment
+	// The jitter keeps several webhooks from calling a receiver at the same moment.
+	pause := retry.Backoff{First: s.pause, Longest: maxPause, Jitter: 0.25}.Pause(f.attempts + 1)
 	var rejected *rejection
 	if errors.As(err, &rejected) {
 		pause = max(pause, min(rejected.retryAfter, maxRetryAfter))
