@@ -8,9 +8,9 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"tumbler/api/grep11/wire"
-	"tumbler/api/internal/call"
 	"tumbler/audit"
 	ck "tumbler/cryptoki"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 )
 

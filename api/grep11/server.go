@@ -29,10 +29,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"tumbler/api/grep11/wire"
-	"tumbler/api/internal/call"
 	"tumbler/audit"
 	"tumbler/cryptounit"
 	"tumbler/ep11"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/overload"
 )

@@ -9,9 +9,9 @@ import (
 	"runtime/debug"
 	"time"
 
-	"tumbler/api/internal/call"
 	"tumbler/audit"
 	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/call"
 	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"

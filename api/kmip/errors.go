@@ -1,7 +1,7 @@
 package kmip
 
 import (
-	"tumbler/api/internal/call"
+	"tumbler/internal/service/call"
 	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 )

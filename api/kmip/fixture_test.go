@@ -14,12 +14,12 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"tumbler/api/internal/call"
 	"tumbler/api/kmip"
 	"tumbler/audit"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/call"
 	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/overload"

@@ -4,14 +4,14 @@ import (
 	"context"
 
 	"tumbler/api/client"
-	"tumbler/api/internal/call"
-	"tumbler/api/internal/tokenview"
 	"tumbler/audit"
 	"tumbler/ep11"
+	"tumbler/internal/api/tokenview"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 )
 
-// This file offers parts of api/internal to packages outside of api. Its types are not aliases,
+// This file offers parts of internal packages to other programs. Its types are not aliases,
 // because the package that declares a type is part of the released interface.
 
 // Auditor implements kms.Auditor. It copies each event to the entry in the audit log that a server

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"tumbler/api/rest/internal/route"
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
+	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/overload"
 	"tumbler/tests/testcluster"

@@ -5,10 +5,10 @@ import (
 	"sync"
 
 	"tumbler/api/client"
-	"tumbler/api/rest/internal/keys"
-	"tumbler/api/rest/internal/managedkeys"
-	"tumbler/api/rest/internal/route"
-	"tumbler/api/rest/internal/transit"
+	"tumbler/internal/api/keys"
+	"tumbler/internal/api/managedkeys"
+	"tumbler/internal/api/transit"
+	"tumbler/internal/service/route"
 	"tumbler/kms"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/api/internal/call"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/overload"
 )

@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"tumbler/api/client"
-	"tumbler/api/internal/tokenview"
 	"tumbler/api/web/theme"
+	"tumbler/internal/api/tokenview"
 	"tumbler/kms"
 )
 

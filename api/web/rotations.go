@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"tumbler/api/client"
-	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 )
 

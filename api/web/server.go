@@ -36,10 +36,10 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/client"
-	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/ep11"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/overload"

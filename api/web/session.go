@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
-	"tumbler/api/internal/call"
 	"tumbler/api/web/theme"
 	"tumbler/audit"
+	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/overload"
 )

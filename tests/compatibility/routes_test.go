@@ -121,7 +121,7 @@ func (r *routeReader) onCall(name string, arguments []dryrun.Value) ([]dryrun.Va
 		r.refused = r.refused || arguments[1].Has("Allow", 0)
 	case "tumbler/strictjson.Unmarshal":
 		r.requests = append(r.requests, shapeOf(arguments[1]))
-	case "tumbler/api/rest/internal/transit.decodeInput": // it works by reflection
+	case "tumbler/internal/api/transit.decodeInput": // it works by reflection
 		r.requests = append(r.requests, shapeOf(arguments[1]))
 		return nil, true
 	}
