@@ -124,7 +124,9 @@ func (n adminBackend) Bootstrap(ctx context.Context, by string) (client.Bootstra
 	return client.BootstrapResult{Cluster: id.String(), Instance: n.config.Instance, APIKey: client.CreatedAPIKey{ID: kms.FormatID(key.ID), Secret: secret}}, nil
 }
 
-func (n adminBackend) PrepareRotation(ctx context.Context) error { return n.ep11.PrepareRotation(ctx) }
+func (n adminBackend) PrepareRotation(ctx context.Context) error {
+	return n.ep11.tokens.PrepareRotation(ctx)
+}
 
 func (n adminBackend) TagGrant(ctx context.Context, signed order.SignedOrder, at fsm.Time) (fsm.AuthTag, error) {
 	return n.kms.TagGrant(ctx, signed, at)

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"tumbler/api/client"
@@ -49,8 +50,8 @@ func sleepUntilChange(ctx context.Context, changed <-chan struct{}, interval tim
 const recountInterval = 2 * time.Second
 
 // recount calls count again and again, until ctx ends. It logs errors with the text failure.
-func (n *Node) recount(ctx context.Context, failure string, count func(context.Context) error) {
-	log := quiet.New(n.log.Named("status"), quiet.Retries)
+func recount(ctx context.Context, log hclog.Logger, failure string, count func(context.Context) error) {
+	log = quiet.New(log.Named("status"), quiet.Retries)
 	for {
 		began := time.Now()
 		if err := count(ctx); err != nil && ctx.Err() == nil {
@@ -63,26 +64,11 @@ func (n *Node) recount(ctx context.Context, failure string, count func(context.C
 	}
 }
 
-// countStuckKeys keeps Node.stuckKeys up to date on a node that serves keys.
-func (n *Node) countStuckKeys(ctx context.Context) {
-	n.recount(ctx, "cannot count the managed keys that are out of sync", func(ctx context.Context) error {
-		if n.noKeysReason() != "" {
-			n.stuckKeys.Store(0) // other nodes know better
-			return nil
-		}
-		count, err := n.orchestrator.CountStuckKeys(ctx)
-		if err == nil {
-			n.stuckKeys.Store(int64(count))
-		}
-		return err
-	})
-}
-
 // watchFindings keeps Node.findings up to date.
 func (n *Node) watchFindings(ctx context.Context) {
 	var finder findings.Finder
 	var seen uint64
-	n.recount(ctx, "cannot look for what the faults of earlier releases have left", func(ctx context.Context) error {
+	recount(ctx, n.log, "cannot look for what the faults of earlier releases have left", func(ctx context.Context) error {
 		if n.store.AppliedIndex() == seen || n.isStale() {
 			return nil
 		}
@@ -143,40 +129,6 @@ func (n *Node) watchProgress(ctx context.Context) {
 	}
 }
 
-const (
-	countInterval    = 30 * time.Second // a crash loses the counts of at most this time
-	lastCountTimeout = time.Second      // a node that stops may have no leader any more
-)
-
-// countEncryptions regularly tells the cluster how many messages this node has encrypted, which
-// API keys it has seen, and which calls a bridge has failed.
-func (n *Node) countEncryptions(ctx context.Context) {
-	ticker := time.NewTicker(countInterval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-			n.saveEncryptionCounts(ctx, countInterval)
-		}
-	}
-}
-
-func (n *Node) saveEncryptionCounts(ctx context.Context, timeout time.Duration) {
-	limited, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	if err := n.kms.SaveEncryptionCounts(limited); err != nil && ctx.Err() == nil {
-		n.log.Warn("cannot save how many messages each key has encrypted", "error", err)
-	}
-	if err := n.kms.SaveAPIKeyUses(limited); err != nil && ctx.Err() == nil {
-		n.log.Debug("cannot save when API keys were used, will try again", "error", err)
-	}
-	if err := n.kms.SaveBridgeFailures(limited); err != nil && ctx.Err() == nil {
-		n.log.Debug("cannot save which calls a bridge has failed, will try again", "error", err)
-	}
-}
-
 // flushAfterRotations flushes the store after each cutover. Pebble doubles its memtables whenever
 // one gets half full, and never makes them smaller. Rotations in a row would fill them with
 // versions of the same few records, because they leave little time for clean-ups, which also flush.
@@ -207,7 +159,7 @@ func (n *Node) flushAfterRotations(ctx context.Context) {
 // watchSetAside keeps Node.keysSetAside and Node.setAside up to date, and deletes the commands that
 // nobody needs.
 func (n *Node) watchSetAside(ctx context.Context) {
-	n.recount(ctx, "cannot read the log entries that were set aside", n.pruneSetAside)
+	recount(ctx, n.log, "cannot read the log entries that were set aside", n.pruneSetAside)
 }
 
 func (n *Node) pruneSetAside(context.Context) error {

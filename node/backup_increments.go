@@ -16,21 +16,8 @@ import (
 // changes, and the last ones before a disaster are worth saving.
 type incrementSource struct{ *Node }
 
-func (n *Node) withView(use func(*fsm.View) error) error {
-	view, err := n.store.View()
-	if err != nil {
-		return err
-	}
-	defer view.Close()
-	return use(view)
-}
-
-func (n *Node) holds(condition func(*fsm.View) bool) (holds bool) {
-	return n.withView(func(v *fsm.View) error { holds = condition(v); return nil }) == nil && holds
-}
-
 func (n incrementSource) IsEnabled() bool {
-	return n.holds(func(v *fsm.View) bool { return v.Cluster().FeatureLevel >= fsm.IncrementLevel })
+	return n.replica.holds(func(v *fsm.View) bool { return v.Cluster().FeatureLevel >= fsm.IncrementLevel })
 }
 
 // maxIdleEntries is how many entries that only count may follow an increment. Many more would push
@@ -38,7 +25,7 @@ func (n incrementSource) IsEnabled() bool {
 const maxIdleEntries = 20_000
 
 func (n incrementSource) HasChanges(after uint64) bool {
-	return n.holds(func(v *fsm.View) bool {
+	return n.replica.holds(func(v *fsm.View) bool {
 		return v.NewChanges(after) != fsm.NewKeys{} || v.Index() > after+maxIdleEntries
 	})
 }
@@ -62,7 +49,7 @@ func (n incrementSource) Changes(after uint64) (increment.Header, []byte, error)
 }
 
 func (n incrementSource) Tag(epoch uint64, sum [sha256.Size]byte) (tag []byte, err error) {
-	err = n.withView(func(v *fsm.View) (err error) {
+	err = n.replica.withView(func(v *fsm.View) (err error) {
 		if v.CurrentEpoch() != epoch {
 			return fmt.Errorf("%w: the master key was replaced", increment.ErrEnded)
 		}
@@ -73,13 +60,13 @@ func (n incrementSource) Tag(epoch uint64, sum [sha256.Size]byte) (tag []byte, e
 }
 
 func (n incrementSource) CheckHistory(h increment.Header) error {
-	return n.withView(func(v *fsm.View) error {
+	return n.replica.withView(func(v *fsm.View) error {
 		return asFinding(v.CheckPassed(fsm.Position{Index: h.Changed, Term: h.Term, Request: h.Request}))
 	})
 }
 
 func (n incrementSource) CheckIncarnation(m backup.Manifest) error {
-	return n.withView(func(v *fsm.View) error {
+	return n.replica.withView(func(v *fsm.View) error {
 		c := v.Cluster()
 		if m.Cluster != c.ID.String() || m.Incarnation == c.Incarnation {
 			return nil

@@ -43,7 +43,7 @@ func (n *Node) runBackups(ctx context.Context) {
 
 // backupReport describes the schedule, or returns nil if the node has none.
 func (n *Node) backupReport() *client.BackupSchedule {
-	if n.backups == nil || n.isPractice() {
+	if n.backups == nil || n.replica.isPractice() {
 		return nil
 	}
 	s := n.backups.Status()

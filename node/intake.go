@@ -15,6 +15,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cluster"
 	"tumbler/internal/operation/intake"
+	"tumbler/internal/service/host"
 )
 
 // takeKeysTimeout is how long another node may need for one batch.
@@ -111,7 +112,7 @@ func (n *Node) handleTakeKeys(ctx context.Context, caller cluster.Peer, body []b
 		return nil, err
 	}
 	out, err := r.Take(ctx, n.replica, n.unit)
-	endOwnCall(call, err == nil, err)
+	host.EndOwnCall(call, err == nil, err)
 	if err != nil {
 		return nil, err
 	}

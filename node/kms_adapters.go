@@ -7,7 +7,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"tumbler/api/rest"
 	"tumbler/audit"
 	"tumbler/cluster/reads"
 	"tumbler/cryptounit"
@@ -123,15 +122,4 @@ func (n *Node) beginOwnCall(action, name string) *audit.Call {
 	call := n.audit.Begin(action, audit.CorrelationID(""), n.config.clusterAddress())
 	call.Caller, call.Name = fmt.Sprintf("tumbler://node/%d", n.config.Number), name
 	return call
-}
-
-// endOwnCall writes to the audit log what the node has changed by itself, or has tried to change.
-func endOwnCall(call *audit.Call, isDone bool, err error) {
-	switch {
-	case isDone:
-		_ = call.End(audit.Done, "") // the audit log reports its own failure
-	case call.IsChange():
-		rejection, _ := rest.Explain(err)
-		_ = call.End(rejection.Outcome(), string(rejection.Code))
-	}
 }

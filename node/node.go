@@ -19,20 +19,18 @@ import (
 
 	"tumbler/api/admin"
 	"tumbler/api/client"
-	"tumbler/api/rest"
 	"tumbler/audit"
 	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
-	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/internal/format/salvage"
 	"tumbler/internal/installation"
 	"tumbler/internal/operation/auditsearch"
 	"tumbler/internal/service/findings"
-	"tumbler/keystore/endpoint"
+	"tumbler/internal/service/host"
 	"tumbler/kms"
 	"tumbler/node/internal/auditsink"
 	"tumbler/node/internal/clock"
@@ -64,9 +62,6 @@ type Node struct {
 	store         *fsm.Store
 	cluster       *cluster.Cluster
 	replica       *replica
-	kms           *kms.Service
-	orchestrator  *orchestrator.Service
-	ep11          *ep11.Service
 	submitter     *reconcile.StatementSubmitter
 	lastKeyGuard  *lastKeyGuard
 	disk          *diskMonitor
@@ -80,7 +75,12 @@ type Node struct {
 	requests      *overload.RequestLimiter // at the API port
 	lockFile      *os.File                 // in data_dir
 
+	services       []host.Service // see services.go
+	kms            *kms.Service
+	orchestrator   *orchestratorService
+	ep11           *ep11Service
 	administration *admin.Server
+
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 	stuckKeys      atomic.Int64 // managed keys that stay out of sync
@@ -207,23 +207,9 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	n.audit = n.openAudit()
 	n.auditSinks, n.auditFiles = n.startAuditSinks(), auditsearch.NewDirectory(filepath.Join(config.DataDir, "audit"))
 	n.handleCalls()
-	authorities, _ := readServerCA(config.Keystores.CA) // newOrchestrator reports an error
-	n.kms, err = kms.New(kms.Config{
-		Endpoints: endpoint.Policy{Authorities: authorities, PlainHTTPOnLoopback: config.Keystores.PlainHTTPOnLoopback},
-		Proposer:  newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
-		OnDamagedBlob: n.damaged.add, OnKeyUse: n.requestMetrics.countKeyUse,
-		EnableAfter: config.Keys.EnableAfter, RestoreAfter: config.Keys.RestoreAfter, PurgeAfter: config.Keys.PurgeAfter,
-		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),
-	})
-	if err == nil {
-		n.ep11 = ep11.New(n.kms)
-		n.shareRecentCalls()
-		n.orchestrator, err = n.newOrchestrator()
-	}
-	if err != nil {
+	if err := n.openServices(); err != nil {
 		return nil, errors.Join(err, n.close())
 	}
-	n.administration = admin.New(n.newAdminBackend())
 	return n, nil
 }
 
@@ -326,7 +312,7 @@ func (n *Node) fail(err error) {
 func (n *Node) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	servers, err := n.openServers(n.credentials)
+	servers, err := n.openServers()
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
@@ -354,7 +340,11 @@ func (n *Node) serve(ctx context.Context) error {
 	if err = n.config.explainError(err); err != nil {
 		n.log.Error("the node cannot go on, and stops", "error", err)
 	} else {
-		n.saveEncryptionCounts(context.WithoutCancel(ctx), lastCountTimeout)
+		for _, s := range n.services {
+			if s.BeforeStop != nil {
+				s.BeforeStop(context.WithoutCancel(ctx))
+			}
+		}
 		n.cluster.PrepareShutdown()
 		n.log.Info("the node was asked to stop")
 	}
@@ -439,15 +429,16 @@ func (n *Node) start(ctx context.Context) {
 	n.work.Go(func() { n.flushAfterRotations(ctx) })
 	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
 	sendWebhooks := func(ctx context.Context) {
-		if !n.isPractice() {
+		if !n.replica.isPractice() {
 			n.webhooks.Run(ctx, n.cluster.LeaderCh())
 		}
 	}
-	for _, run := range []func(context.Context){
-		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks, n.rotateKeysByPolicy,
-		n.countEncryptions, n.replaceOwnKeys, n.distributeKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.followProposals, n.countStuckKeys, n.watchFindings, n.recordSettings, n.watchSetAside, n.maintainKMIP,
-	} {
+	loops := []host.Loop{
+		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks,
+		n.replaceOwnKeys, n.watchProcessors, n.watchProgress,
+		n.followStandingOrder, n.followProposals, n.watchFindings, n.recordSettings, n.watchSetAside,
+	}
+	for _, run := range append(loops, loopsOf(n.services, n.replica.isLeader)...) {
 		n.work.Go(func() { run(ctx) })
 	}
 }

@@ -49,7 +49,7 @@ func (n *Node) replaceOwnKeys(ctx context.Context) {
 				err = n.checkOwnState(ctx, compareTimeout(blobs))
 			}
 			if err == nil {
-				err = n.kms.ReplaceOwnKeys(ctx, n.ep11.RehashPINs, n.orchestrator.ReplaceKEKs)
+				err = n.kms.ReplaceOwnKeys(ctx, n.ep11.tokens.RehashPINs, n.orchestrator.vaults.ReplaceKEKs)
 			}
 			if tried = time.Now(); err != nil && ctx.Err() == nil && !errors.Is(err, fsm.ErrSweepLater) {
 				log.Warn("cannot replace Tumbler's own keys after the rotation, will try again", "error", err)

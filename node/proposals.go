@@ -54,7 +54,7 @@ func (n *Node) proposalsToLead() (due []fsm.ProposalState) {
 	if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance || now.IsZero() {
 		return nil
 	}
-	n.holds(func(v *fsm.View) bool {
+	n.replica.holds(func(v *fsm.View) bool {
 		all, _ := v.Proposals(now, false) // the status reports the error
 		for _, p := range all {
 			if p.End != 0 || p.Missing == 0 {
@@ -99,7 +99,7 @@ func (n *Node) advanceProposal(ctx context.Context, p fsm.ProposalState, a attem
 
 // awaitedUnit says which new crypto unit is not ready for an order yet, or returns "".
 func (n *Node) awaitedUnit(o *order.Order) (problem string) {
-	n.holds(func(v *fsm.View) bool {
+	n.replica.holds(func(v *fsm.View) bool {
 		for _, named := range o.Subject.Units {
 			if u, known := v.Unit(named.Number); o.Kind == order.Enroll && (!known || !u.UnenrolledBy.IsZero()) {
 				problem = fmt.Sprintf("the new node %d %s (its log says how far it has got)", named.Number, proposal.NotJoined)

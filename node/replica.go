@@ -27,6 +27,32 @@ type replica struct {
 // LocalView returns a view of what this node has applied.
 func (r *replica) LocalView() (*fsm.View, error) { return r.store.View() }
 
+// withView calls use with a LocalView.
+func (r *replica) withView(use func(*fsm.View) error) error {
+	view, err := r.store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	return use(view)
+}
+
+// holds reports whether a LocalView meets a condition. It returns false if the store is closed.
+func (r *replica) holds(condition func(*fsm.View) bool) (holds bool) {
+	return r.withView(func(v *fsm.View) error { holds = condition(v); return nil }) == nil && holds
+}
+
+// isPractice reports whether the cluster was restored for practice.
+func (r *replica) isPractice() bool {
+	return r.holds(func(v *fsm.View) bool { return v.Cluster().Practice })
+}
+
+// isLeader reports whether this node is the Raft leader.
+func (r *replica) isLeader() bool {
+	leader, _ := r.cluster.Leader()
+	return leader == r.peers.number
+}
+
 // Watch returns a number that grows with each change of a record about the cluster, a unit or a
 // rotation, and a channel that is closed at the next such change.
 func (r *replica) Watch() (version uint64, changed <-chan struct{}) { return r.store.Watch() }

@@ -11,6 +11,7 @@ import (
 	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/api/rest"
+	"tumbler/internal/service/route"
 	"tumbler/kms"
 )
 
@@ -22,6 +23,7 @@ type requestMetrics struct {
 	durations *prometheus.HistogramVec
 	keyUses   *prometheus.CounterVec // only while the instance has the policy metrics
 	calls     *http.ServeMux         // finds the callName of a request, also of one that is rejected before it reaches its endpoint
+	protocols route.Protocols
 }
 
 // callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux
@@ -48,13 +50,22 @@ func newRequestMetrics() *requestMetrics {
 		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
 	}
 	m.calls.Handle("GET "+rest.OpenAPIPath, callName("openapi.get"))
-	for _, route := range rest.Routes() {
-		m.calls.Handle(route.Method+" "+route.Path, callName(route.Action))
-	}
-	for _, route := range admin.Routes() {
-		m.calls.Handle(route.Method+" "+client.AdminPrefix+route.Path, callName(route.Method+" "+route.Path))
+	for _, r := range admin.Routes() {
+		m.calls.Handle(r.Method+" "+client.AdminPrefix+r.Path, callName(r.Method+" "+r.Path))
 	}
 	return m
+}
+
+// nameCalls adds the endpoints of the key interface. It must run before the first request.
+func (m *requestMetrics) nameCalls(protocols route.Protocols) {
+	m.protocols = protocols
+	for _, p := range protocols {
+		for _, e := range p.Endpoints {
+			if e.Action != "" {
+				m.calls.Handle(e.Method+" "+e.Path, callName(e.Action))
+			}
+		}
+	}
 }
 
 // countKeyUse counts one use of a key, by key ring and action.
@@ -73,7 +84,7 @@ func (m *requestMetrics) measure(api string, next http.Handler) http.Handler {
 		next.ServeHTTP(answer, r)
 		call := callName(answer.action)
 		if call == "" {
-			handler, _ := m.calls.Handler(rest.Canonical(r))
+			handler, _ := m.calls.Handler(m.protocols.Canonical(r))
 			call, _ = handler.(callName)
 			call = cmp.Or(call, "unknown")
 		}
@@ -98,7 +109,7 @@ type statusRecorder struct {
 	action kms.Action // "" unless the request has reached an endpoint of the key interface
 }
 
-// NoteAction implements rest.ActionNoter.
+// NoteAction implements route.ActionNoter.
 func (s *statusRecorder) NoteAction(action kms.Action) { s.action = action }
 
 func (s *statusRecorder) WriteHeader(status int) {

@@ -417,13 +417,3 @@ func (s *restorer) createRaftLog() error {
 		Address: s.config.clusterAddress(), Persist: func(sink raft.SnapshotSink) error { return snapshot.Persist(sink) },
 	})
 }
-
-// isPractice reports whether the node's cluster was restored for practice.
-func (n *Node) isPractice() bool {
-	view, err := n.store.View()
-	if err != nil {
-		return false
-	}
-	defer view.Close()
-	return view.Cluster().Practice
-}

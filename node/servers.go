@@ -10,27 +10,24 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/client"
-	"tumbler/api/grep11"
-	"tumbler/api/rest"
-	"tumbler/api/web"
 	"tumbler/certificate"
-	"tumbler/cluster"
 	"tumbler/cluster/tap"
+	"tumbler/internal/service/host"
+	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/overload"
 )
 
-// openServers opens the API port, the ports of GREP11 and KMIP, and the health port. It returns the
-// functions that close them, see server.close.
-func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout time.Duration), err error) {
-	api, endStreams, err := n.apiHandler()
+// openServers opens the API port, the ports of the services, and the health port. It serves none
+// unless all are free. It returns the functions that close them, see server.close.
+func (n *Node) openServers() (closers []func(timeout time.Duration), err error) {
+	api, endWaits, err := n.apiHandler()
 	if err != nil {
 		return nil, err
 	}
@@ -47,10 +44,15 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 		}
 		return l
 	}
-	apiPort, grep11Port, kmipPort := listen("listen.api", n.config.Listen.API), listen("listen.grep11", n.config.Listen.GREP11), listen("listen.kmip", n.config.Listen.KMIP)
+	apiPort, ports := listen("listen.api", n.config.Listen.API), make([]net.Listener, len(n.services))
+	for i, s := range n.services {
+		if s.Port != nil {
+			ports[i] = listen("listen."+s.Name, s.Port.Number)
+		}
+	}
 	var healthServers []*server
 	if err == nil {
-		healthServers, err = startHealthServers(n.config.Listen, health, tls, n.log.Named("health"))
+		healthServers, err = startHealthServers(n.config.Listen, health, n.credentials, n.log.Named("health"))
 	}
 	if err != nil {
 		for _, l := range opened {
@@ -58,41 +60,21 @@ func (n *Node) openServers(tls *cluster.CertReloader) (closers []func(timeout ti
 		}
 		return nil, err
 	}
-	if kmipPort != nil {
-		closers = append(closers, n.startKMIP(tap.Listener("api", kmipPort)))
-	}
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
-		overload.ListenerConfig{TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
-	apiServer.http.RegisterOnShutdown(endStreams)
-	apiServer.http.RegisterOnShutdown(n.administration.EndWaits)
-	closers = append(closers, apiServer.close, n.startGREP11(tap.Listener("api", grep11Port), tls))
+		overload.ListenerConfig{TLS: n.credentials.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
+	for _, end := range endWaits {
+		apiServer.http.RegisterOnShutdown(end)
+	}
+	closers = append(closers, apiServer.close)
+	for i, port := range ports {
+		if port != nil {
+			closers = append(closers, n.services[i].Port.Serve(tap.Listener("api", port)))
+		}
+	}
 	for _, s := range healthServers {
 		closers = append(closers, s.close)
 	}
 	return closers, nil
-}
-
-// startGREP11 serves GREP11 and the PKCS #11 module, and returns the function that closes the port.
-func (n *Node) startGREP11(port net.Listener, tls *cluster.CertReloader) func(timeout time.Duration) {
-	log := n.log.Named("grep11")
-	s := grep11.New(grep11.Config{
-		KMS: n.kms, EP11: n.ep11, Audit: n.audit, Requests: n.requests, Instance: n.config.Instance, Logger: log, RejectReason: n.notServing,
-		OnCall: func(action kms.Action, status int, took time.Duration) {
-			n.requestMetrics.record("grep11", string(action), status, took)
-		},
-	})
-	limited := overload.NewListener(port, overload.ListenerConfig{
-		Connections: overload.NewConnections("grep11", grep11ConnectionLimits), TLS: tls.ServerConfig(), IsRevoked: n.store.IsRevoked, Timeout: handshakeTimeout,
-		OnError: func(from net.Addr, err error) { log.Debug("cannot accept a connection", "from", from, "error", err) },
-	})
-	go func() { _ = s.Serve(limited) }() // the listener fails only when it is closed
-	return s.Close
-}
-
-// grep11ConnectionLimits returns the limits of the port of GREP11. Each process of an application
-// has one connection.
-func grep11ConnectionLimits() overload.Limits {
-	return overload.Limits{Accepted: 1024, Handshaking: 128, Anonymous: 256, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(10)
 }
 
 // apiConnectionLimits returns the limits of the API port. A connection takes up to 150 KiB of
@@ -101,43 +83,42 @@ func apiConnectionLimits() overload.Limits {
 	return overload.Limits{Accepted: 4096, Handshaking: 256, Anonymous: 512, Authenticated: 2048, PerCaller: 1024}.WithinDescriptors(40)
 }
 
-// apiHandler serves the key interface, the administration interface and the web pages. endStreams
-// ends the live updates of the pages: the server calls it before it waits for running requests.
-func (n *Node) apiHandler() (handler http.Handler, endStreams func(), err error) {
-	administration := n.administration
-	noKeysReason := newSharedResult(n.noKeysReason)
-	servesKeys := func(r *http.Request) bool {
-		reason, ok := noKeysReason.get(r)
-		return ok && reason == ""
+// apiHandler serves the sites and the HTTP protocols of all services. For endWaits see host.Site.
+func (n *Node) apiHandler() (_ http.Handler, endWaits []func(), _ error) {
+	if err := host.CheckRoutes(n.services); err != nil {
+		return nil, nil, err
 	}
-	keys, err := rest.New(rest.Config{Service: n.kms, Audit: n.audit, Requests: n.requests, Logger: n.log.Named("rest"), RejectReason: n.notServing,
-		EP11: n.ep11, Orchestrator: n.orchestrator, Instance: n.config.Instance, Overview: administration.Overview, ServesKeys: servesKeys,
-		KMIPAddress: n.config.kmipAddress()})
-	if err != nil {
-		return nil, nil, fmt.Errorf("opening the key interface: %w", err)
+	protocols := host.Protocols(n.services)
+	n.requestMetrics.nameCalls(protocols)
+	routes := n.requestMetrics.measure("keys", route.NewServer(route.Config{
+		Protocols: protocols, KMS: n.kms, Audit: n.audit, Requests: n.requests,
+		Logger: n.log.Named("rest"), RejectReason: n.notServing,
+	}))
+	sites := make([]http.Handler, len(n.services))
+	for i, s := range n.services {
+		if s.Site == nil {
+			continue
+		}
+		site, end, err := s.Site.Open()
+		if err != nil {
+			return nil, nil, err
+		}
+		sites[i], endWaits = site, append(endWaits, end)
 	}
-	pages, err := web.New(web.Config{Service: n.kms, Orchestrator: n.orchestrator, EP11: n.ep11, Cluster: administration, Audit: n.audit,
-		Instance: n.config.Instance, Requests: n.requests, Now: n.clock.Now, OIDC: n.config.OIDC.pages(), Logger: n.log.Named("web"), RejectReason: n.notServing,
-		DismissThrough: administration.DismissThrough, Status: administration.Status, Certificates: administration.Certificates,
-		SearchAudit: administration.SearchAudit, KMIPAddress: n.config.kmipAddress()})
-	if err != nil {
-		return nil, nil, fmt.Errorf("opening the web pages: %w", err)
-	}
-	measuredKeys, measuredAdministration := n.requestMetrics.measure("keys", keys), n.requestMetrics.measure("admin", administration)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		isBrowser := strings.Contains(r.Header.Get("Accept"), "text/html")
-		switch path := r.URL.Path; {
-		case r.Header.Get(client.HeaderRequireLeader) != "" && !n.followsLeader():
+		if r.Header.Get(client.HeaderRequireLeader) != "" && !n.followsLeader() {
 			overload.DrainBody(w, r)
 			w.WriteHeader(http.StatusMisdirectedRequest)
-		case strings.HasPrefix(path, client.AdminPrefix):
-			measuredAdministration.ServeHTTP(w, r)
-		case strings.HasPrefix(path, "/ui/"), (path == "/" || path == "/ui") && isBrowser:
-			pages.ServeHTTP(w, r)
-		default:
-			measuredKeys.ServeHTTP(w, r)
+			return
 		}
-	}), pages.Close, nil
+		for i, site := range sites {
+			if site != nil && n.services[i].Site.Takes(r) {
+				site.ServeHTTP(w, r)
+				return
+			}
+		}
+		routes.ServeHTTP(w, r)
+	}), endWaits, nil
 }
 
 // followsLeader reports whether this node has caught up with its cluster, and knows a leader.

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/audit/audittest"
 	"tumbler/fsm"
 	"tumbler/internal/service/route"
@@ -28,9 +30,9 @@ type tokenResponse struct {
 	AccessToken string `json:"access_token"`
 }
 
-// newServerWithAPIKey returns a server, the secret of an API key, and the directory of the audit
-// log.
-func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, auditDir string) {
+// newServerWithAPIKey returns a server with its configuration, the secret of an API key, and the
+// directory of the audit log.
+func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, c Config, secret, auditDir string) {
 	t.Helper()
 	cluster := testcluster.New(t, testcluster.Options{})
 	node := cluster.Nodes[0]
@@ -39,17 +41,18 @@ func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, secret, a
 		t.Fatal(err)
 	}
 	log, auditDir := audittest.Open(t)
-	if server, err = New(Config{Service: service, Audit: log}); err != nil {
+	c = Config{Service: service, Audit: log}
+	if server, err = New(c); err != nil {
 		t.Fatal(err)
 	}
 	_, secret = cluster.NewAPIKey(fsm.Grant{Role: string(role)})
-	return server, secret, auditDir
+	return server, c, secret, auditDir
 }
 
 // TestCallerRejectedDuringOverloadIsAudited rejects callers because of overload. The audit log
 // names only those whose tokens the node has checked before.
 func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
-	server, secret, dir := newServerWithAPIKey(t, kms.RoleReader)
+	server, c, secret, dir := newServerWithAPIKey(t, kms.RoleReader)
 	for _, isKnown := range []bool{false, true} {
 		form, answer := httptest.NewRequest("POST", TokenPaths()[0], strings.NewReader("grant_type="+apiKeyGrant+"&apikey="+secret)), httptest.NewRecorder()
 		form.Header.Set("Content-Type", "application/x-www-form-urlencoded")
@@ -65,8 +68,10 @@ func TestCallerRejectedDuringOverloadIsAudited(t *testing.T) {
 			server.ServeHTTP(httptest.NewRecorder(), r)
 		}
 		before := len(audittest.Calls(t, dir))
-		entry, p := server.audit.Begin(route.UnknownAction, "cid", r.RemoteAddr), server.protocols.Of(r)
-		ctx := route.WithState(r.Context(), &route.State{Gate: server.gate, Protocol: p, Entry: entry})
+		protocols := mount(c)
+		gate := route.NewGate(c.Service, protocols, hclog.NewNullLogger())
+		entry, p := c.Audit.Begin(route.UnknownAction, "cid", r.RemoteAddr), protocols.Of(r)
+		ctx := route.WithState(r.Context(), &route.State{Gate: gate, Protocol: p, Entry: entry})
 		p.Fail(httptest.NewRecorder(), r.WithContext(ctx), overload.ErrBusy)
 		calls := audittest.Calls(t, dir)[before:]
 		if (len(calls) == 1) != isKnown || isKnown && (calls[0].Name != "a Reader" || calls[0].Code != string(kms.ErrTooManyRequests.Code) ||
@@ -86,7 +91,7 @@ const (
 // FuzzRequests sends any body to every endpoint that takes one, except the slow one for import
 // tokens, as a Manager. The answer must be JSON, and never an internal error.
 func FuzzRequests(f *testing.F) {
-	server, secret, _ := newServerWithAPIKey(f, kms.RoleManager)
+	server, _, secret, _ := newServerWithAPIKey(f, kms.RoleManager)
 	form := "grant_type=urn%3Aibm%3Aparams%3Aoauth%3Agrant-type%3Aapikey&apikey="
 	send := func(path, kind, token, body string) *httptest.ResponseRecorder {
 		method := "POST"

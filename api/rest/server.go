@@ -1,7 +1,7 @@
 // Package rest mounts the HTTP protocols for programs on one handler: /api/v2 for keys, /api/v4 for
 // vaults and managed keys, and /v1 for the clients of Vault's transit engine. It limits each
 // request, begins its entry in the audit log, and passes it to its protocol, which has a package
-// below internal/. A request that is malformed, unknown or too large changes nothing, and after an
+// in internal/api. A request that is malformed, unknown or too large changes nothing, and after an
 // unexpected error the client gets only a correlation id, which finds the details in the node's
 // log.
 package rest
@@ -9,11 +9,7 @@ package rest
 import (
 	"context"
 	"errors"
-	"maps"
 	"net/http"
-	"path"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -56,24 +52,17 @@ type Config struct {
 }
 
 // Server is the http.Handler of the key interface.
-type Server struct {
-	protocols    route.Protocols
-	gate         *route.Gate
-	mux          *http.ServeMux
-	audit        *audit.Log
-	requests     *overload.RequestLimiter
-	maxBody      int64
-	timeout      time.Duration
-	rejectReason func() *kms.Error
-}
+type Server struct{ serve http.HandlerFunc }
 
-// mount returns the protocols that a server speaks. A new protocol needs a package below internal/,
-// and a line here. mount calls none of the services in c, so they may be nil.
+// mount returns the protocols of the services that a Config names. A node mounts those of its own
+// list, in node/services.go. mount calls none of the services in c, so they may be nil.
 func mount(c Config) route.Protocols {
+	v2 := keys.Protocol(c.Service, c.EP11)
+	v2.Endpoints = append(v2.Endpoints, keys.KMIPEndpoints(c.Service, c.KMIPAddress)...)
 	return route.Protocols{
-		keys.Protocol(c.Service, c.EP11, c.KMIPAddress),              // /api/v2, and all paths that no other protocol has
-		transit.Protocol(c.Service, c.Instance, c.ServesKeys),        // /v1
-		managedkeys.Protocol(c.Orchestrator, c.Instance, c.Overview), // /api/v4
+		v2,
+		transit.Protocol(c.Service, c.Instance, c.ServesKeys),
+		managedkeys.Protocol(c.Orchestrator, c.Instance, c.Overview),
 	}
 }
 
@@ -82,109 +71,19 @@ func New(c Config) (*Server, error) {
 	if c.Service == nil || c.Audit == nil {
 		return nil, errors.New("rest: Service and Audit are required")
 	}
-	if c.MaxBody == 0 {
-		c.MaxBody = 128 << 10
-	}
-	if c.Timeout == 0 {
-		c.Timeout = 20 * time.Second
-	}
-	if c.Requests == nil {
-		c.Requests = overload.NewRequestLimiter()
-	}
 	if c.EP11 == nil {
 		c.EP11 = ep11.New(c.Service)
-	}
-	if c.Logger == nil {
-		c.Logger = hclog.NewNullLogger()
-	}
-	if c.RejectReason == nil {
-		c.RejectReason = func() *kms.Error { return nil }
 	}
 	if c.ServesKeys == nil {
 		c.ServesKeys = func(*http.Request) bool { return true }
 	}
-	protocols := mount(c)
-	s := &Server{
-		protocols: protocols, gate: route.NewGate(c.Service, protocols, c.Logger), mux: http.NewServeMux(),
-		audit: c.Audit, requests: c.Requests, maxBody: c.MaxBody, timeout: c.Timeout, rejectReason: c.RejectReason,
-	}
-	s.registerEndpoints()
-	return s, nil
+	s := route.NewServer(route.Config{
+		Protocols: mount(c), KMS: c.Service, Audit: c.Audit, Requests: c.Requests,
+		MaxBody: c.MaxBody, Timeout: c.Timeout, Logger: c.Logger, RejectReason: c.RejectReason,
+	})
+	return &Server{s.ServeHTTP}, nil
 }
 
 // ServeHTTP limits what runs at once, begins the entry in the audit log, and rejects the request if
 // this node serves none now. The handler of the endpoint does the rest.
-func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	id := audit.CorrelationID(r.Header.Get("Correlation-Id"))
-	w.Header().Set("Correlation-Id", id)
-	w.Header().Set("Cache-Control", "no-store")
-	limits, err := s.requests.Begin(w, r)
-	defer limits.End()
-	r = s.protocols.Canonical(withoutDoubleSlash(r))
-	p := s.protocols.Of(r)
-	state := &route.State{
-		Gate: s.gate, Protocol: p, Limits: limits, MaxBody: p.MaxBody(r, s.maxBody),
-		Entry: s.audit.Begin(route.UnknownAction, id, r.RemoteAddr),
-	}
-	ctx, cancel := overload.WithTimeout(r.Context(), s.timeout)
-	defer cancel()
-	r = r.WithContext(route.WithState(ctx, state))
-	if p.SetHeaders != nil {
-		p.SetHeaders(w.Header())
-	}
-	if err != nil {
-		p.Fail(w, r, err)
-		return
-	}
-	if reason := s.rejectReason(); reason != nil {
-		p.Fail(w, r, reason)
-		return
-	}
-	// http.ServeMux would redirect keys//purge to the key "purge".
-	if given := r.URL.EscapedPath(); path.Clean(given) != given || given[0] != '/' || p.IsOff {
-		p.Fail(w, r, p.NoEndpoint(r))
-		return
-	}
-	r.Body = http.MaxBytesReader(w, r.Body, state.MaxBody)
-	s.mux.ServeHTTP(w, r)
-}
-
-// withoutDoubleSlash returns a request for //v1/keys as one for /v1/keys. Clients send such paths
-// if their address of the server ends in a slash.
-func withoutDoubleSlash(r *http.Request) *http.Request {
-	if !strings.HasPrefix(r.URL.EscapedPath(), "//") {
-		return r
-	}
-	r = r.Clone(r.Context())
-	r.URL.Path, r.URL.RawPath = r.URL.Path[1:], strings.TrimPrefix(r.URL.RawPath, "/")
-	return r
-}
-
-// registerEndpoints registers a handler for each endpoint, and handlers that answer to all other
-// methods and paths with an error.
-func (s *Server) registerEndpoints() {
-	handlers := map[string]map[string]http.HandlerFunc{} // by path and method
-	for _, p := range s.protocols {
-		for _, e := range p.Endpoints {
-			if handlers[e.Path] == nil {
-				handlers[e.Path] = map[string]http.HandlerFunc{}
-			}
-			handlers[e.Path][e.Method] = e.Handler
-		}
-	}
-	for path, byMethod := range handlers {
-		allow := strings.Join(slices.Sorted(maps.Keys(byMethod)), ", ")
-		s.mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { // http.ServeMux would take HEAD for GET, which can count as a retrieval
-			if handler := byMethod[r.Method]; handler != nil {
-				handler(w, r)
-				return
-			}
-			w.Header().Set("Allow", allow)
-			s.protocols.Of(r).Fail(w, r, kms.ErrMethodNotAllowed.WithDetail("%s is not allowed here; allowed: %s", r.Method, allow))
-		})
-	}
-	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		p := s.protocols.Of(r)
-		p.Fail(w, r, p.NoEndpoint(r))
-	})
-}
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) { s.serve(w, r) }

@@ -2,6 +2,7 @@ package compatibility_test
 
 import (
 	"fmt"
+	"go/types"
 	"reflect"
 	"regexp"
 	"slices"
@@ -47,7 +48,11 @@ func readRoutes(t testing.TB, s *dryrun.Source, f facts) {
 			continue
 		}
 		r.handlers = map[string]dryrun.Value{}
-		r.Call(dryrun.FunctionValue(server))
+		if server.FullName() == "tumbler/internal/service/route.NewServer" {
+			r.Call(dryrun.FunctionValue(server), r.Struct("Protocols", r.protocolsOfNode()))
+		} else {
+			r.Call(dryrun.FunctionValue(server))
+		}
 		r.readServer(routes)
 	}
 	for _, outer := range callers(s, "(*net/http.ServeMux).ServeHTTP") { // they refuse requests before any route
@@ -69,6 +74,16 @@ func readRoutes(t testing.TB, s *dryrun.Source, f facts) {
 			f.add("request %s %s", name, strings.TrimSuffix(line, optional))
 		}
 	}
+}
+
+// protocolsOfNode follows the list in node/services.go, so the record has the routes of every
+// service.
+func (r *routeReader) protocolsOfNode() dryrun.Value {
+	node := r.Source.Lookup("tumbler/node", "Node")
+	list, _, _ := types.LookupFieldOrMethod(node.Type(), true, node.Pkg(), "listServices")
+	services := r.Call(dryrun.FunctionValue(list.(*types.Func)))
+	protocols := r.Source.Lookup("tumbler/internal/service/host", "Protocols")
+	return r.Call(dryrun.FunctionValue(protocols.(*types.Func)), services...)[0]
 }
 
 func (r *routeReader) readServer(routes map[string]route) {

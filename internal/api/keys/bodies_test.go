@@ -30,7 +30,7 @@ func FuzzBodies(f *testing.F) {
 	} {
 		f.Add(body)
 	}
-	p := Protocol(nil, nil, "")
+	p := Protocol(nil, nil)
 	f.Fuzz(func(t *testing.T, body string) {
 		routetest.CheckRoundTrip[createKeyRequest](t, p, body)
 		routetest.CheckRoundTrip[bulkCreateRequest](t, p, body)

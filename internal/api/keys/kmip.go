@@ -30,7 +30,16 @@ const (
 	nativeProfile = "native_1.0"
 )
 
-func (s *server) kmipEndpoints() []route.Endpoint {
+type kmipServer struct {
+	kms     *kms.Service
+	kmip    kmip.Service
+	address string
+}
+
+// KMIPEndpoints returns the endpoints that KMIP adds to Protocol. address is where this node serves
+// KMIP, or "".
+func KMIPEndpoints(service *kms.Service, address string) []route.Endpoint {
+	s := &kmipServer{service, kmip.New(service), address}
 	const adapter, read = adaptersPath + "/{adapter}", kms.ActionReadKMIP
 	const certificates, objects = adapter + "/certificates", adapter + "/kmip_objects"
 	return []route.Endpoint{
@@ -129,7 +138,7 @@ type newAdapter struct {
 	ProfileData client.KMIPProfileData `json:"profile_data"`
 }
 
-func (s *server) createAdapter(ctx context.Context, r route.Request, in collectionRequest[newAdapter]) (route.Response, error) {
+func (s *kmipServer) createAdapter(ctx context.Context, r route.Request, in collectionRequest[newAdapter]) (route.Response, error) {
 	want, err := in.one(adapterMediaType)
 	if err == nil && want.Profile != nativeProfile {
 		err = kms.ErrInvalidField.WithDetail("profile: want %s", nativeProfile)
@@ -141,7 +150,7 @@ func (s *server) createAdapter(ctx context.Context, r route.Request, in collecti
 	return route.Response{Status: http.StatusCreated, Body: collect(toAdapter, made)}, err
 }
 
-func (s *server) listAdapters(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) listAdapters(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	rootKey, isID := kms.ParseID(r.Query.Values.Get("crk_id"))
 	if r.Query.Values.Has("crk_id") && (!isID || rootKey == fsm.ID{}) {
 		r.Query.SetError("crk_id", "the id of a root key")
@@ -154,12 +163,12 @@ func (s *server) listAdapters(ctx context.Context, r route.Request, _ route.Empt
 	return ok(collect(toAdapter, found...).withTotal(withTotal, total), err)
 }
 
-func (s *server) getAdapter(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) getAdapter(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	found, err := s.kmip.Adapter(ctx, r.Caller, r.PathValue("adapter"))
 	return ok(collect(toAdapter, found), err)
 }
 
-func (s *server) deleteAdapter(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) deleteAdapter(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	force := r.Query.Flag("force")
 	if r.Query.Err != nil {
 		return route.Response{}, r.Query.Err
@@ -172,7 +181,7 @@ type newCertificate struct {
 	Certificate string `json:"certificate"`
 }
 
-func (s *server) addCertificate(ctx context.Context, r route.Request, in collectionRequest[newCertificate]) (route.Response, error) {
+func (s *kmipServer) addCertificate(ctx context.Context, r route.Request, in collectionRequest[newCertificate]) (route.Response, error) {
 	want, err := in.one(certificateMediaType)
 	if err != nil {
 		return route.Response{}, err
@@ -181,7 +190,7 @@ func (s *server) addCertificate(ctx context.Context, r route.Request, in collect
 	return route.Response{Status: http.StatusCreated, Body: collect(toCertificate, made)}, err
 }
 
-func (s *server) listCertificates(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) listCertificates(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	page, withTotal := pageOf(r.Query)
 	if r.Query.Err != nil {
 		return route.Response{}, r.Query.Err
@@ -190,16 +199,16 @@ func (s *server) listCertificates(ctx context.Context, r route.Request, _ route.
 	return ok(collect(toCertificate, found...).withTotal(withTotal, total), err)
 }
 
-func (s *server) getCertificate(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) getCertificate(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	found, err := s.kmip.Certificate(ctx, r.Caller, r.PathValue("adapter"), r.PathValue("certificate"))
 	return ok(collect(toCertificate, found), err)
 }
 
-func (s *server) deleteCertificate(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) deleteCertificate(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	return noContent(s.kmip.DeleteCertificate(ctx, r.Caller, r.PathValue("adapter"), r.PathValue("certificate")))
 }
 
-func (s *server) listObjects(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) listObjects(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	q := kmip.ObjectQuery{Name: r.Query.Values.Get("name")}
 	q.Page, q.WithTotal = pageOf(r.Query)
 	for text := range strings.SplitSeq(cmp.Or(r.Query.Values.Get("state"), "1,2,3,4"), ",") {
@@ -216,12 +225,12 @@ func (s *server) listObjects(ctx context.Context, r route.Request, _ route.Empty
 	return ok(collect(toObject, found...).withTotal(q.WithTotal, total), err)
 }
 
-func (s *server) getObject(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) getObject(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	found, err := s.kmip.Object(ctx, r.Caller, r.PathValue("adapter"), r.PathValue("object"))
 	return ok(collect(toObject, found), err)
 }
 
-func (s *server) deleteObject(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) deleteObject(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	force := r.Query.Flag("force")
 	if r.Query.Err != nil {
 		return route.Response{}, r.Query.Err
@@ -233,7 +242,7 @@ type newKMIPKey struct {
 	Name string `json:"name"`
 }
 
-func (s *server) createKMIPKey(ctx context.Context, r route.Request, in newKMIPKey) (route.Response, error) {
+func (s *kmipServer) createKMIPKey(ctx context.Context, r route.Request, in newKMIPKey) (route.Response, error) {
 	made, err := s.kmip.CreateKey(ctx, r.Caller, r.PathValue("adapter"), in.Name)
 	return route.Response{Status: http.StatusCreated, Body: collect(toObject, made)}, err
 }
@@ -242,12 +251,12 @@ type restoreObjectRequest struct {
 	Activate bool `json:"activate"`
 }
 
-func (s *server) restoreObject(ctx context.Context, r route.Request, in restoreObjectRequest) (route.Response, error) {
+func (s *kmipServer) restoreObject(ctx context.Context, r route.Request, in restoreObjectRequest) (route.Response, error) {
 	restored, err := s.kmip.RestoreObject(ctx, r.Caller, r.PathValue("adapter"), r.PathValue("object"), in.Activate)
 	return ok(collect(toObject, restored), err)
 }
 
-func (s *server) getKMIPServer(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
+func (s *kmipServer) getKMIPServer(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
 	_, err := s.kms.Authorize(ctx, r.Caller, kms.ActionReadKMIP, "")
-	return ok(client.KMIPServer{Address: s.kmipAddress}, err)
+	return ok(client.KMIPServer{Address: s.address}, err)
 }

@@ -13,7 +13,6 @@ import (
 
 	"tumbler/ep11"
 	"tumbler/internal/service/call"
-	kmipstore "tumbler/internal/service/kmip"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/overload"
@@ -32,15 +31,12 @@ const (
 type server struct {
 	kms           *kms.Service
 	ep11          *ep11.Service
-	kmip          kmipstore.Service
-	kmipAddress   string
 	encodingSlots chan struct{} // has one value for each list of keys that is being encoded now
 }
 
 // Protocol returns the protocol for the keys of service, and for the PKCS #11 tokens of tokens.
-// kmipAddress is where this node serves KMIP, or "".
-func Protocol(service *kms.Service, tokens *ep11.Service, kmipAddress string) *route.Protocol {
-	s := &server{service, tokens, kmipstore.New(service), kmipAddress, make(chan struct{}, overload.Processors())}
+func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
+	s := &server{service, tokens, make(chan struct{}, overload.Processors())}
 	return &route.Protocol{
 		Prefix:       prefix,
 		Endpoints:    s.endpoints(),
@@ -136,7 +132,7 @@ func (s *server) endpoints() []route.Endpoint {
 	for _, path := range TokenPaths() {
 		all = append(all, route.Endpoint{Method: "POST", Path: path, Handler: s.issueToken})
 	}
-	return append(all, s.kmipEndpoints()...)
+	return all
 }
 
 // heavyActions has the actions that read or create many records, with their cost (see

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/internal/service/call"
+	"tumbler/internal/service/host"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 )
@@ -49,6 +50,11 @@ func Protocol(service *kms.Service, instance string, servesKeys func(*http.Reque
 		ReadInput:    readInput,
 		Cost:         cost,
 	}
+}
+
+// Service describes the transit engine to a node.
+func Service(n host.Node) host.Service {
+	return host.Service{Name: "transit", Protocols: route.Protocols{Protocol(n.KMS, n.Instance, n.ServesKeys)}}
 }
 
 // endpoint returns an endpoint that calls run for callers whose role allows action. byBody are the

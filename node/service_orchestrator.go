@@ -5,9 +5,14 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"sync/atomic"
 
+	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/fsm"
+	"tumbler/internal/api/managedkeys"
+	"tumbler/internal/service/host"
+	"tumbler/internal/service/route"
 	"tumbler/keystore"
 	"tumbler/keystore/external"
 	"tumbler/kms"
@@ -16,33 +21,66 @@ import (
 	"tumbler/quiet"
 )
 
-// newOrchestrator returns the service for vaults and managed keys.
-func (n *Node) newOrchestrator() (*orchestrator.Service, error) {
-	open, err := n.config.keystoreOpener()
+// orchestratorService serves /api/v4, and brings managed keys to their keystores.
+type orchestratorService struct {
+	node         host.Node
+	number       uint32 // of this node
+	vaults       *orchestrator.Service
+	noKeysReason func() string // Node.noKeysReason
+	stuckKeys    *atomic.Int64 // gets the number of managed keys that stay out of sync
+}
+
+func openOrchestrator(h host.Node, c Config, noKeysReason func() string, stuckKeys *atomic.Int64) (*orchestratorService, error) {
+	open, err := c.keystoreOpener()
 	if err != nil {
 		return nil, err
 	}
-	return orchestrator.New(orchestrator.Config{
-		KMS: n.kms, Open: open, Node: n.config.Number, DestroyAfter: n.config.Keys.DestroyAfter, CheckEvery: n.config.Keys.CheckEvery,
-		Lease: 2 * n.config.Timeouts.Lease, Audit: n.auditOrchestrator, Logger: quiet.New(n.log.Named("orchestrator"), quiet.Retries),
+	s := &orchestratorService{node: h, number: c.Number, noKeysReason: noKeysReason, stuckKeys: stuckKeys}
+	s.vaults, err = orchestrator.New(orchestrator.Config{
+		KMS: h.KMS, Open: open, Node: c.Number, DestroyAfter: c.Keys.DestroyAfter, CheckEvery: c.Keys.CheckEvery,
+		Lease: 2 * c.Timeouts.Lease, Audit: s.audited, Logger: quiet.New(h.Log.Named("orchestrator"), quiet.Retries),
 	})
+	return s, err
+}
+
+func (s *orchestratorService) describe(overview func(context.Context) (client.Overview, error)) host.Service {
+	return host.Service{
+		Name:      "orchestrator",
+		Protocols: route.Protocols{managedkeys.Protocol(s.vaults, s.node.Instance, overview)},
+		Loops:     []host.Loop{s.distributeKeys, s.countStuckKeys},
+	}
 }
 
 // distributeKeys runs the orchestrator's work, while this node serves keys and no other node does
 // that work.
-func (n *Node) distributeKeys(ctx context.Context) {
+func (s *orchestratorService) distributeKeys(ctx context.Context) {
 	// A cluster that was restored for practice has the credentials of the real keystores, and must
 	// not change them.
-	n.orchestrator.Run(ctx, func() bool { return n.notServing() == nil && n.caughtUp.Load() && !n.isPractice() })
+	s.vaults.Run(ctx, func() bool { return s.node.RejectReason() == nil && !s.node.IsPractice() })
 }
 
-// auditOrchestrator is orchestrator.Config.Audit. The entry is on the disk before a key leaves the
+// countStuckKeys keeps stuckKeys up to date on a node that serves keys.
+func (s *orchestratorService) countStuckKeys(ctx context.Context) {
+	recount(ctx, s.node.Log, "cannot count the managed keys that are out of sync", func(ctx context.Context) error {
+		if s.noKeysReason() != "" {
+			s.stuckKeys.Store(0) // other nodes know better
+			return nil
+		}
+		count, err := s.vaults.CountStuckKeys(ctx)
+		if err == nil {
+			s.stuckKeys.Store(int64(count))
+		}
+		return err
+	})
+}
+
+// audited is orchestrator.Config.Audit. The entry is on the disk before a key leaves the
 // cluster.
-func (n *Node) auditOrchestrator(action string, key fsm.ID, detail string, do func() error) error {
-	call := n.beginOwnCall(action, kms.ByOrchestrator)
+func (s *orchestratorService) audited(action string, key fsm.ID, detail string, do func() error) error {
+	call := s.node.BeginOwnCall(action, kms.ByOrchestrator)
 	call.Detail = detail
 	if err := call.Start(kms.FormatID(key)); err != nil {
-		return kms.ErrUnavailable.WithDetail("node %d cannot write its audit log", n.config.Number).WithCause(err)
+		return kms.ErrUnavailable.WithDetail("node %d cannot write its audit log", s.number).WithCause(err)
 	}
 	err := do()
 	outcome, code := audit.Done, ""
