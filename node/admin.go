@@ -24,9 +24,9 @@ import (
 func (n *Node) newAdminBackend() admin.Backend {
 	return admin.Backend{
 		KeptBackups: n.keptBackups,
-		Rescue:      n.rescue,
-		TakeKeys:    n.takeKeys,
-		PlanJoin:    n.planJoin,
+		Rescue:      n.backupMaker.rescue,
+		TakeKeys:    n.intake.takeKeys,
+		PlanJoin:    n.joiner.planJoin,
 		Findings:    n.lastFindings,
 		AuditLogs:   auditLogs{n},
 
@@ -98,7 +98,7 @@ func (n adminBackend) Status() client.NodeStatus {
 	reason := n.notReadyReason()
 	return client.NodeStatus{
 		Number: n.config.Number, Role: n.config.Role, Location: n.config.Location, Version: Version, StartedAt: n.started.UTC(),
-		Ready: reason == "", NotReady: reason, Joining: n.joiningReason() != "", Stale: n.isStale(),
+		Ready: reason == "", NotReady: reason, Joining: n.joiner.progress() != "", Stale: n.isStale(),
 		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
 		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.DroppedLines(), ErasesKeys: new(ErasesKeys()),
 		Fingerprint: n.unit.Status().Identity.String(), Instance: n.config.Instance,
@@ -108,7 +108,7 @@ func (n adminBackend) Status() client.NodeStatus {
 // isStale reports whether this node has not caught up with its cluster since it started. A new node
 // that has no cluster is not stale.
 func (n *Node) isStale() bool {
-	return !n.caughtUp.Load() && (n.cluster.Bootstrapped() || n.cluster.LostLog() || n.joiningReason() != "" || !n.unit.Status().Cluster.IsZero())
+	return !n.caughtUp.Load() && (n.cluster.Bootstrapped() || n.cluster.LostLog() || n.joiner.progress() != "" || !n.unit.Status().Cluster.IsZero())
 }
 
 // Bootstrap creates a cluster, and its first API key.
@@ -117,7 +117,7 @@ func (n adminBackend) Bootstrap(ctx context.Context, by string) (client.Bootstra
 	if err != nil {
 		return client.BootstrapResult{}, err
 	}
-	id, err := n.createCluster(ctx, NewCluster{By: by, APIKeyID: key.ID, APIKeyHash: key.Hash}, time.Time{})
+	id, err := n.joiner.createCluster(ctx, NewCluster{By: by, APIKeyID: key.ID, APIKeyHash: key.Hash}, time.Time{})
 	if err != nil {
 		return client.BootstrapResult{}, err
 	}
@@ -240,7 +240,7 @@ func (c adminCluster) Members() []client.Member {
 }
 
 func (c adminCluster) Join(ctx context.Context, address, token string) error {
-	return c.node.join(ctx, address, token)
+	return c.node.joiner.join(ctx, address, token)
 }
 
 func (c adminCluster) TransferLeadership(ctx context.Context, number uint32) error {

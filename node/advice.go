@@ -145,7 +145,7 @@ func (n *Node) nextStep() string {
 			view.Close()
 		}
 	}
-	if n.config.Maintenance || n.cluster.LostLog() || n.expiredReason() != "" || n.joiningReason() != "" {
+	if n.config.Maintenance || n.cluster.LostLog() || n.expiredReason() != "" || n.joiner.progress() != "" {
 		return "" // these have their own lines
 	}
 	if !strings.Contains(reason, "`tumbler ") {

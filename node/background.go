@@ -2,22 +2,12 @@ package node
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
-	"github.com/hashicorp/raft"
 
-	"tumbler/api/client"
-	"tumbler/cluster/storage"
-	"tumbler/fsm"
 	"tumbler/internal/beat"
-	"tumbler/internal/operation/rescue"
 	"tumbler/internal/service/findings"
-	"tumbler/orchestrator"
 	"tumbler/quiet"
 )
 
@@ -142,9 +132,9 @@ func (n *Node) flushAfterRotations(ctx context.Context) {
 		epoch := view.CurrentEpoch()
 		view.Close()
 		if flushed != 0 && epoch != flushed {
-			// The next rotation of a standing order waits for this count. watchSetAside logs
+			// The next rotation of a standing order waits for this count. setAsideKeys.run logs
 			// errors.
-			_ = n.pruneSetAside(ctx)
+			_ = n.setAside.prune(ctx)
 			_ = n.store.Flush() // the store itself reports a disk that fails
 		}
 		flushed = epoch
@@ -153,55 +143,5 @@ func (n *Node) flushAfterRotations(ctx context.Context) {
 			return
 		case <-changed:
 		}
-	}
-}
-
-// watchSetAside keeps Node.keysSetAside and Node.setAside up to date, and deletes the commands that
-// nobody needs.
-func (n *Node) watchSetAside(ctx context.Context) {
-	recount(ctx, n.log, "cannot read the log entries that were set aside", n.pruneSetAside)
-}
-
-func (n *Node) pruneSetAside(context.Context) error {
-	view, err := n.store.View()
-	if err != nil {
-		return err
-	}
-	defer view.Close()
-	lacking, err := rescue.PruneSetAside(n.cluster.Log().Dir, view)
-	if before := n.keysSetAside.Swap(int64(lacking)); int64(lacking) > before {
-		n.log.Warn("a new leader has replaced log entries with keys that the cluster lacks, and this node keeps them: "+
-			"see \"Keys were set aside\" in docs/operate/disasters.md", "keys", lacking)
-	}
-	return errors.Join(err, n.reportSetAside(view))
-}
-
-// reportSetAside sets Node.setAside.
-func (n *Node) reportSetAside(view *fsm.View) error {
-	var report client.SetAside
-	needs, err := rescue.SetAsideNeeds(n.cluster.Log().Dir, view)
-	if err == nil {
-		report.Epoch = view.CurrentEpoch()
-	}
-	for pattern, keys := range needs {
-		need := client.SetAsideNeed{Keys: keys}
-		if !pattern.IsZero() {
-			need.Pattern = pattern.String()
-		}
-		report.Needs = append(report.Needs, need)
-	}
-	slices.SortFunc(report.Needs, func(a, b client.SetAsideNeed) int { return strings.Compare(a.Pattern, b.Pattern) })
-	n.setAside.Store(&report)
-	return err
-}
-
-// compareSnapshot returns the cluster.Config.CompareSnapshot for a store.
-func compareSnapshot(store *fsm.Store) func(string, uint64, []*raft.Log) ([]*raft.Log, error) {
-	return func(checkpoint string, index uint64, commands []*raft.Log) ([]*raft.Log, error) {
-		lacking, err := store.CompareSnapshot(checkpoint, index, commands, orchestrator.VersionsOf)
-		if errors.Is(err, fsm.ErrOtherHistory) {
-			err = fmt.Errorf("%w: %w", err, storage.ErrEntriesLost)
-		}
-		return lacking, err
 	}
 }

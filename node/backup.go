@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -18,7 +19,22 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/node/internal/clock"
 )
+
+// backupMaker makes backups: for an operator, for the schedule, and as a rescue.
+type backupMaker struct {
+	config  *Config
+	log     hclog.Logger
+	unit    *cryptounit.Unit
+	store   *fsm.Store
+	cluster *cluster.Cluster
+	replica *replica
+	clock   *clock.Clock
+	space   *rewriteSpace
+
+	dating sync.Mutex // keeps the times of backups and increments in the order of their states
+}
 
 // unitFileResponse is the answer to callUnitFile.
 type unitFileResponse struct {
@@ -26,8 +42,8 @@ type unitFileResponse struct {
 	Unit backup.Unit `json:"unit"` // the unit that File belongs to, as the backup's manifest describes it
 }
 
-func (n *Node) handleUnitFile(context.Context) ([]byte, error) {
-	file, status, err := n.unit.SealedFile()
+func (m *backupMaker) handleUnitFile(context.Context) ([]byte, error) {
+	file, status, err := m.unit.SealedFile()
 	if err != nil {
 		return nil, err
 	}
@@ -45,8 +61,8 @@ func describeUnitFile(file []byte, status cryptounit.Status) unitFileResponse {
 	return unitFileResponse{file, u}
 }
 
-func (n *Node) fetchUnitFile(ctx context.Context, number uint32) (f unitFileResponse, err error) {
-	body, err := n.callUnit(ctx, number, callUnitFile, nil)
+func (m *backupMaker) fetchUnitFile(ctx context.Context, number uint32) (f unitFileResponse, err error) {
+	body, err := callUnit(ctx, m.cluster, number, callUnitFile, nil)
 	if err != nil {
 		return f, err
 	}
@@ -60,35 +76,35 @@ const backupWaitTimeout = 30 * time.Second
 
 // Backup begins a backup for an operator. Unless unit is 0, it has the file of that unit.
 func (n adminBackend) Backup(ctx context.Context, unit uint32) (*admin.Backup, error) {
-	if err := n.checkBackupAllowed(ctx, unit); err != nil {
+	if err := n.backupMaker.checkAllowed(ctx, unit); err != nil {
 		return nil, err
 	}
-	b, err := n.openBackup(ctx, unit, true)
+	b, err := n.backupMaker.open(ctx, unit, true)
 	if err == nil {
-		b.SealingProblem = n.sealingProblem(ctx, unit)
+		b.SealingProblem = sealingProblem(ctx, n.cluster, unit)
 	}
 	return b, err
 }
 
-// openBackup makes a snapshot of the state, and then gets the file of the unit. If the master key
+// open makes a snapshot of the state, and then gets the file of the unit. If the master key
 // was replaced in between, it starts again.
-func (n *Node) openBackup(ctx context.Context, unit uint32, forOperator bool) (*admin.Backup, error) {
+func (m *backupMaker) open(ctx context.Context, unit uint32, forOperator bool) (*admin.Backup, error) {
 	waitCtx, cancel := context.WithTimeout(ctx, backupWaitTimeout)
 	defer cancel()
 	for {
 		if unit != 0 {
-			if err := n.waitForMasterKey(waitCtx, unit); err != nil {
+			if err := m.waitForMasterKey(waitCtx, unit); err != nil {
 				return nil, err
 			}
 		}
-		snapshot, manifest, err := n.takeSnapshot(ctx)
+		snapshot, manifest, err := m.takeSnapshot(ctx)
 		if err != nil {
 			return nil, err
 		}
 		if unit == 0 {
 			return newBackup(snapshot, manifest, nil), nil
 		}
-		f, err := n.fetchUnitFile(ctx, unit)
+		f, err := m.fetchUnitFile(ctx, unit)
 		if err != nil {
 			return nil, errors.Join(err, snapshot.Close())
 		}
@@ -96,7 +112,7 @@ func (n *Node) openBackup(ctx context.Context, unit uint32, forOperator bool) (*
 			manifest.Unit = &f.Unit
 			b := newBackup(snapshot, manifest, f.File)
 			if forOperator {
-				n.verifyIfAwaited(ctx, b, snapshot.Dir, manifest)
+				m.verifyIfAwaited(ctx, b, snapshot.Dir, manifest)
 			}
 			return b, nil
 		}
@@ -107,22 +123,22 @@ func (n *Node) openBackup(ctx context.Context, unit uint32, forOperator bool) (*
 }
 
 // waitForMasterKey returns when the unit has the instance's master key in its current register.
-func (n *Node) waitForMasterKey(ctx context.Context, unit uint32) error {
+func (m *backupMaker) waitForMasterKey(ctx context.Context, unit uint32) error {
 	for logged := false; ; logged = true {
-		_, changed := n.store.Watch()
-		view, err := n.store.View()
+		_, changed := m.store.Watch()
+		view, err := m.store.View()
 		if err != nil {
 			return err
 		}
 		pattern := view.Cluster().Pattern
 		view.Close()
 		needed := pattern.String()
-		f, err := n.fetchUnitFile(ctx, unit)
+		f, err := m.fetchUnitFile(ctx, unit)
 		if err != nil || f.Unit.Pattern == needed {
 			return err
 		}
 		if !logged {
-			n.log.Info("a backup waits until the crypto unit has the instance's master key", "from_unit", unit, "pattern", f.Unit.Pattern, "needed", needed)
+			m.log.Info("a backup waits until the crypto unit has the instance's master key", "from_unit", unit, "pattern", f.Unit.Pattern, "needed", needed)
 		}
 		select {
 		case <-ctx.Done():
@@ -135,10 +151,10 @@ func (n *Node) waitForMasterKey(ctx context.Context, unit uint32) error {
 	}
 }
 
-// checkBackupAllowed returns an error if there is no master key yet, if the unit is not enrolled,
+// checkAllowed returns an error if there is no master key yet, if the unit is not enrolled,
 // or if it keeps no retired keys although another unit does.
-func (n *Node) checkBackupAllowed(ctx context.Context, unit uint32) error {
-	view, err := n.replica.Read(ctx)
+func (m *backupMaker) checkAllowed(ctx context.Context, unit uint32) error {
+	view, err := m.replica.Read(ctx)
 	if err != nil {
 		return err
 	}
@@ -164,24 +180,24 @@ func (n *Node) checkBackupAllowed(ctx context.Context, unit uint32) error {
 }
 
 // takeSnapshot makes a snapshot of the state, and the manifest that describes it.
-func (n *Node) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backup.Manifest, error) {
+func (m *backupMaker) takeSnapshot(ctx context.Context) (*cluster.SnapshotStream, backup.Manifest, error) {
 	none := backup.Manifest{}
-	cleaned := n.store.Cleaned()
-	n.datingBackup.Lock()
-	snapshot, err := n.cluster.OpenSnapshot(ctx)
-	now := n.clock.Now()
-	n.datingBackup.Unlock()
+	cleaned := m.store.Cleaned()
+	m.dating.Lock()
+	snapshot, err := m.cluster.OpenSnapshot(ctx)
+	now := m.clock.Now()
+	m.dating.Unlock()
 	if err == nil {
-		snapshot, err = n.cleanSnapshot(ctx, snapshot, cleaned)
+		snapshot, err = m.cleanSnapshot(ctx, snapshot, cleaned)
 	}
 	if err != nil {
 		return nil, none, err
 	}
-	m, err := describeState(snapshot.Dir, snapshot.Size, now, n.log)
+	manifest, err := describeState(snapshot.Dir, snapshot.Size, now, m.log)
 	if err != nil {
 		return nil, none, errors.Join(err, snapshot.Close())
 	}
-	return snapshot, m, nil
+	return snapshot, manifest, nil
 }
 
 // describeState returns the manifest for a checkpoint that has size bytes when it is packed.
@@ -203,12 +219,12 @@ func keyCountsOf(c fsm.Cluster) backup.KeyCounts {
 // cleanSnapshot returns a snapshot without blobs under an old master key. Until this node has
 // finished its clean-up, that is a cleaned copy of Raft's snapshot. cleaned is Store.Cleaned from
 // before the snapshot.
-func (n *Node) cleanSnapshot(ctx context.Context, snapshot *cluster.SnapshotStream, cleaned uint64) (*cluster.SnapshotStream, error) {
-	view, err := n.store.View()
+func (m *backupMaker) cleanSnapshot(ctx context.Context, snapshot *cluster.SnapshotStream, cleaned uint64) (*cluster.SnapshotStream, error) {
+	view, err := m.store.View()
 	if err != nil {
 		return nil, errors.Join(err, snapshot.Close())
 	}
-	cleaned = min(cleaned, n.store.Cleaned()) // the node may have installed a snapshot meanwhile
+	cleaned = min(cleaned, m.store.Cleaned()) // the node may have installed a snapshot meanwhile
 	isClean := view.Retirement().CoveredBy(cleaned) && cleaned >= view.Cleanup().Index
 	view.Close()
 	if isClean {
@@ -216,13 +232,13 @@ func (n *Node) cleanSnapshot(ctx context.Context, snapshot *cluster.SnapshotStre
 	}
 	defer snapshot.Close()
 	// That is more than the audit log leaves free, so the node goes on serving.
-	release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
+	release, err := m.space.claim(2 * m.config.Disk.reserveBytes())
 	if err != nil {
 		return nil, fmt.Errorf("%w: until its clean-up is done, node %d copies the store for a backup, but %w, or ask another node",
-			admin.ErrNotReady, n.config.Number, err)
+			admin.ErrNotReady, m.config.Number, err)
 	}
 	defer release()
-	dir, err := n.store.CleanCopy(ctx, snapshot.Dir)
+	dir, err := m.store.CleanCopy(ctx, snapshot.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("copying the store without its deleted keys: %w", err)
 	}

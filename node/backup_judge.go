@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"sync/atomic"
 
 	"tumbler/api/client"
 	"tumbler/backup"
@@ -14,13 +15,19 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/internal/operation/rescue"
+	"tumbler/node/internal/sealing"
 )
 
 // backupJudge implements schedule.Judge.
-type backupJudge struct{ *Node }
+type backupJudge struct {
+	replica     *replica
+	unit        *cryptounit.Unit
+	sealedSince *atomic.Uint64
+	newOpener   func() (*sealing.Sealer, error) // see Node.newBackupOpener
+}
 
-func (n backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch string) error {
-	if err := n.catchUpForBackup(ctx); err != nil {
+func (j backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch string) error {
+	if err := catchUpForBackup(ctx, j.replica); err != nil {
 		return err
 	}
 	store, err := rescue.Unpack(state, scratch, supportedFeatureLevel())
@@ -33,7 +40,7 @@ func (n backupJudge) CheckHistory(ctx context.Context, state io.Reader, scratch 
 		return err
 	}
 	defer saved.Close()
-	present, err := n.store.View()
+	present, err := j.replica.LocalView()
 	if err != nil {
 		return err
 	}
@@ -51,12 +58,12 @@ func asFinding(err error) error {
 	return err
 }
 
-func (n backupJudge) QuorumOf(file *backup.File) (schedule.Quorum, error) {
+func (j backupJudge) QuorumOf(file *backup.File) (schedule.Quorum, error) {
 	unitFile, err := file.Unit()
 	if err != nil {
 		return schedule.Quorum{}, err
 	}
-	opener, err := n.newBackupOpener(n.config)
+	opener, err := j.newOpener()
 	if err != nil {
 		return schedule.Quorum{}, err
 	}
@@ -64,8 +71,8 @@ func (n backupJudge) QuorumOf(file *backup.File) (schedule.Quorum, error) {
 	return quorumOf(status.Administrators), err
 }
 
-func (n backupJudge) Present() (schedule.Quorum, uint64) {
-	return quorumOf(n.unit.Status().Administrators), n.sealedSince.Load()
+func (j backupJudge) Present() (schedule.Quorum, uint64) {
+	return quorumOf(j.unit.Status().Administrators), j.sealedSince.Load()
 }
 
 func quorumOf(administrators order.Administrators) schedule.Quorum {

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
+	"syscall"
 	"time"
 
 	"tumbler/api/client"
@@ -17,8 +19,19 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/beat"
 	"tumbler/internal/remote/bucket"
+	"tumbler/node/internal/sealing"
 )
+
+// scheduledBackups runs this node's schedule of backups, and reports on it.
+type scheduledBackups struct {
+	config   *Config
+	replica  *replica
+	schedule *schedule.Schedule // nil: the node has none
+
+	hasOneDisk atomic.Bool // see client.NodeSetup.OneDisk
+}
 
 // newBackupSchedule returns the configured schedule, or nil. It leaves as much space free as
 // data_dir needs, since nothing shows for sure whether two directories share a disk.
@@ -27,34 +40,50 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	if b == nil {
 		return nil
 	}
+	newOpener := func() (*sealing.Sealer, error) { return n.newBackupOpener(n.config) }
+	backend := scheduleBackend{
+		number: n.config.Number, unit: n.unit, store: n.store, replica: n.replica, caughtUp: &n.caughtUp,
+		damaged: &n.damaged, beginOwnCall: n.beginOwnCall, maker: n.backupMaker, newOpener: newOpener,
+	}
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
-		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(), HasNewKeys: scheduleBackend{n}.HasNewKeys,
-		Node: scheduleBackend{n}, Judge: backupJudge{n}, Increments: incrementSource{n}, Now: n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
+		NewKeysWithin: b.NewKeysWithin, Bucket: b.Bucket.forSchedule(), HasNewKeys: backend.HasNewKeys,
+		Node: backend, Judge: backupJudge{n.replica, n.unit, &n.resealer.sealedSince, newOpener},
+		Increments: incrementSource{n.replica, n.unit, n.clock, &n.backupMaker.dating},
+		Now:        n.clock.NowOrMachineTime, Logger: n.log.Named("backup"),
 	})
 }
 
-func (n *Node) runBackups(ctx context.Context) {
-	if n.backups != nil {
-		go n.watchBackupDisk(ctx)
-		n.backups.Run(ctx)
+func (s *scheduledBackups) run(ctx context.Context) {
+	if s.schedule != nil {
+		go s.watchDisk(ctx)
+		s.schedule.Run(ctx)
 	}
 }
 
-// backupReport describes the schedule, or returns nil if the node has none.
-func (n *Node) backupReport() *client.BackupSchedule {
-	if n.backups == nil || n.replica.isPractice() {
+// watchDisk keeps hasOneDisk up to date. Nobody waits for it, since a disk can hang.
+func (s *scheduledBackups) watchDisk(ctx context.Context) {
+	for ok := s.config.Sealing.Type == SealingKeyFile; ok; ok = sleep(ctx, beat.Until(recountInterval)) {
+		var backups, key syscall.Stat_t
+		err := cmp.Or(syscall.Stat(s.config.Backup.To, &backups), syscall.Stat(s.config.Sealing.KeyFile, &key))
+		s.hasOneDisk.Store(err == nil && backups.Dev == key.Dev)
+	}
+}
+
+// report describes the schedule, or returns nil if the node has none.
+func (s *scheduledBackups) report() *client.BackupSchedule {
+	if s.schedule == nil || s.replica.isPractice() {
 		return nil
 	}
-	s := n.backups.Status()
+	status := s.schedule.Status()
 	report := &client.BackupSchedule{
-		EverySeconds: int64(n.config.Backup.Every.Seconds()), Last: s.Last, File: s.File, Due: s.Due.UTC(), Error: s.Error,
-		Index: s.Index, Keys: s.Keys, NewKeysWithinSeconds: int64(s.NewKeysWithin.Seconds()), Unconfirmed: s.Index == 0 && !s.Last.IsZero(),
-		Increments: client.BackupIncrements(s.Increments),
+		EverySeconds: int64(s.config.Backup.Every.Seconds()), Last: status.Last, File: status.File, Due: status.Due.UTC(), Error: status.Error,
+		Index: status.Index, Keys: status.Keys, NewKeysWithinSeconds: int64(status.NewKeysWithin.Seconds()), Unconfirmed: status.Index == 0 && !status.Last.IsZero(),
+		Increments: client.BackupIncrements(status.Increments),
 	}
-	addBackupFindings(report, n.backups.Findings())
-	if b := s.Bucket; b != nil {
-		config := n.config.Backup.Bucket.forSchedule()
+	addBackupFindings(report, s.schedule.Findings())
+	if b := status.Bucket; b != nil {
+		config := s.config.Backup.Bucket.forSchedule()
 		report.Bucket = &client.BackupBucket{
 			URL: config.URL(config.Prefix), Last: b.Last, Object: b.Object, Index: b.Index, Keys: b.Keys,
 			WaitingSince: b.Waiting.UTC(), Error: b.Error, DeleteError: b.DeleteError, Increments: client.BackupIncrements(b.Increments),
@@ -65,7 +94,7 @@ func (n *Node) backupReport() *client.BackupSchedule {
 
 // collectBackups sends the metrics about keys without a backup, and about this node's bucket.
 func (n *Node) collectBackups(send sendMetric, view *fsm.View) {
-	if b := n.backupReport(); b != nil {
+	if b := n.backups.report(); b != nil {
 		send(gauge, "backup_bucket_failing", "1 if the last attempt to copy a backup to the bucket has failed.", oneIf(b.Bucket != nil && b.Bucket.Error != ""))
 		for kind, f := range map[string]client.BackupFinding{"other_history": b.OtherHistory, "damaged": b.Damaged, "unchecked": b.Unchecked} {
 			send(gauge, "backup_findings", "Backups of this node that do not count, and that it does not delete.", float64(f.Count), "kind", kind)
@@ -89,21 +118,31 @@ func (n *Node) collectBackups(send sendMetric, view *fsm.View) {
 
 // scheduleBackend implements schedule.Node. Its backups have the file of this node's unit, because
 // the node can check only that one.
-type scheduleBackend struct{ *Node }
+type scheduleBackend struct {
+	number       uint32
+	unit         *cryptounit.Unit
+	store        *fsm.Store
+	replica      *replica
+	caughtUp     *atomic.Bool
+	damaged      *damagedBlobs
+	beginOwnCall func(action, name string) *audit.Call
+	maker        *backupMaker
+	newOpener    func() (*sealing.Sealer, error) // see Node.newBackupOpener
+}
 
-func (n scheduleBackend) Unit() (identity string, ready bool) {
-	status := n.unit.Status()
-	view, err := n.store.View()
+func (s scheduleBackend) Unit() (identity string, ready bool) {
+	status := s.unit.Status()
+	view, err := s.store.View()
 	if err != nil {
 		return status.Identity.String(), false
 	}
 	defer view.Close()
 	hasKeys := view.KeyCounts().Total() > 0 // the leader creates the system keys as soon as there is a master key
-	return status.Identity.String(), n.caughtUp.Load() && hasKeys && !view.Cluster().Practice && !status.Registers.CurrentPattern.IsZero()
+	return status.Identity.String(), s.caughtUp.Load() && hasKeys && !view.Cluster().Practice && !status.Registers.CurrentPattern.IsZero()
 }
 
-func (n scheduleBackend) Epoch() uint64 {
-	view, err := n.store.View()
+func (s scheduleBackend) Epoch() uint64 {
+	view, err := s.store.View()
 	if err != nil {
 		return 0
 	}
@@ -114,8 +153,8 @@ func (n scheduleBackend) Epoch() uint64 {
 	return view.Cluster().Epochs.Current
 }
 
-func (n scheduleBackend) NeededIndex() uint64 {
-	view, err := n.store.View()
+func (s scheduleBackend) NeededIndex() uint64 {
+	view, err := s.store.View()
 	if err != nil {
 		return 0
 	}
@@ -123,8 +162,8 @@ func (n scheduleBackend) NeededIndex() uint64 {
 	return view.Cluster().BackupNeeded
 }
 
-func (n scheduleBackend) HasNewKeys(index uint64) bool {
-	view, err := n.store.View()
+func (s scheduleBackend) HasNewKeys(index uint64) bool {
+	view, err := s.store.View()
 	if err != nil {
 		return false
 	}
@@ -139,10 +178,10 @@ const backupReadTimeout = time.Minute
 
 // catchUpForBackup keeps a node that is cut off from saving its old state again and again, and from
 // comparing backups with it.
-func (n *Node) catchUpForBackup(ctx context.Context) error {
+func catchUpForBackup(ctx context.Context, r *replica) error {
 	ctx, cancel := context.WithTimeout(ctx, backupReadTimeout)
 	defer cancel()
-	view, err := n.replica.Read(ctx)
+	view, err := r.Read(ctx)
 	if err != nil {
 		return fmt.Errorf("getting the newest state of the cluster: %w", err)
 	}
@@ -150,11 +189,11 @@ func (n *Node) catchUpForBackup(ctx context.Context) error {
 	return nil
 }
 
-func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
-	if err := n.catchUpForBackup(ctx); err != nil {
+func (s scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
+	if err := catchUpForBackup(ctx, s.replica); err != nil {
 		return schedule.Source{}, err
 	}
-	b, err := n.openBackup(ctx, n.config.Number, false)
+	b, err := s.maker.open(ctx, s.number, false)
 	if err != nil {
 		return schedule.Source{}, err
 	}
@@ -163,7 +202,7 @@ func (n scheduleBackend) Open(ctx context.Context) (schedule.Source, error) {
 
 // Check unpacks the state, reads all of it, and decrypts every key with the unit's file in the
 // backup. It gets the sealing key anew, as a restore does.
-func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
+func (s scheduleBackend) Check(ctx context.Context, file *backup.File, scratch string) error {
 	if err := storage.ExtractSnapshot(backup.NewProgressReader(file.State(), func(int64) error { return ctx.Err() }), scratch); err != nil {
 		return err
 	}
@@ -171,7 +210,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	if err != nil {
 		return err
 	}
-	sealer, err := n.newBackupOpener(n.config)
+	sealer, err := s.newOpener()
 	if err != nil {
 		return err
 	}
@@ -184,7 +223,7 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 				good++
 				return nil
 			}
-			n.damaged.add(number)
+			s.damaged.add(number)
 			if damaged++; first == nil {
 				first = fmt.Errorf("key %s cannot be decrypted: %w", blobKeyID(blob), err)
 			}
@@ -197,8 +236,8 @@ func (n scheduleBackend) Check(ctx context.Context, file *backup.File, scratch s
 	return fmt.Errorf("%w (%d of %d): %w. `tumbler cluster digest` shows whether only this node has the damage", schedule.ErrDamagedKeys, damaged, good+damaged, first)
 }
 
-func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
-	call := n.beginOwnCall("scheduled-backup", "schedule")
+func (s scheduleBackend) Audit(attempt func() (path string, err error)) error {
+	call := s.beginOwnCall("scheduled-backup", "schedule")
 	if err := call.Start(); err != nil {
 		return err
 	}
@@ -207,7 +246,7 @@ func (n scheduleBackend) Audit(attempt func() (path string, err error)) error {
 		call.Detail = err.Error()
 		return errors.Join(err, call.End(audit.Failed, "backup_failed"))
 	}
-	call.Detail = fmt.Sprintf("%s, with the file of crypto unit %d", path, n.config.Number)
+	call.Detail = fmt.Sprintf("%s, with the file of crypto unit %d", path, s.number)
 	_ = call.End(audit.Done, "") // the backup is good nevertheless, and the audit log reports its own failure
 	return nil
 }
@@ -247,39 +286,39 @@ func (n *Node) keptBackups(ctx context.Context) client.KeptBackups {
 }
 
 // handleKeptBackups answers callKeptBackups with the backups of this instance.
-func (n *Node) handleKeptBackups(ctx context.Context) ([]byte, error) {
+func (s *scheduledBackups) handleKeptBackups(ctx context.Context) ([]byte, error) {
 	var out client.KeptBackups
-	if n.backups == nil {
+	if s.schedule == nil {
 		return json.Marshal(out)
 	}
 	findings := map[string]string{}
-	for _, f := range n.backups.Findings() {
+	for _, f := range s.schedule.Findings() {
 		findings[f.Location] = firstLine(f.Err)
 	}
 	add := func(place string, kept []schedule.Kept, err error) {
 		if err != nil {
-			out.Problems = append(out.Problems, fmt.Sprintf("node %d cannot list all backups in its %s: %v", n.config.Number, place, err))
+			out.Problems = append(out.Problems, fmt.Sprintf("node %d cannot list all backups in its %s: %v", s.config.Number, place, err))
 		}
 		for _, k := range kept {
 			m := k.Manifest
 			b := client.KeptBackup{
-				Node: n.config.Number, Location: k.Location, Digest: k.Digest.String(), Created: m.Time(),
+				Node: s.config.Number, Location: k.Location, Digest: k.Digest.String(), Created: m.Time(),
 				Incarnation: m.Incarnation, Index: m.Index, Epoch: m.Epoch, Needs: m.Patterns, Has: []string{}, Problem: findings[k.Location],
 			}
 			if m.Unit != nil {
 				b.Node = m.Unit.Number // nodes can share a bucket
 				b.Has = append([]string{m.Unit.Pattern}, m.Unit.Retired...)
 			}
-			if m.Instance == n.config.Instance {
+			if m.Instance == s.config.Instance {
 				out.Backups = append(out.Backups, b)
 			}
 		}
 	}
-	kept, err := n.backups.InDirectory()
+	kept, err := s.schedule.InDirectory()
 	add("directory", kept, err)
 	ctx, cancel := context.WithTimeout(ctx, listBucketTimeout)
 	defer cancel()
-	kept, err = n.backups.InBucket(ctx)
+	kept, err = s.schedule.InBucket(ctx)
 	add("bucket", kept, err)
 	return json.Marshal(out)
 }

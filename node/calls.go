@@ -56,7 +56,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callZeroize, n.handleZeroize)
 	n.cluster.Handle(callReportIfStaying, withoutBody(n.lastKeyGuard.reportIfStaying))
 	n.cluster.Handle(callLoadPart, n.handleLoadPart)
-	n.cluster.Handle(callUnitFile, withoutBody(n.handleUnitFile))
+	n.cluster.Handle(callUnitFile, withoutBody(n.backupMaker.handleUnitFile))
 	n.cluster.Handle(callSealingCheck, withoutBody(n.handleSealingCheck))
 	n.cluster.HandleAnyNode(callMembershipStatus, n.handleMembershipStatus)
 	n.cluster.Handle(callDigest, n.handleDigest)
@@ -66,10 +66,10 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callFinalizeUpgrade, n.handleFinalizeUpgrade)
 	n.cluster.Handle(callPeerReport, withoutBody(n.peers.handleReport))
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
-	n.cluster.Handle(callKeptBackups, withoutBody(n.handleKeptBackups))
+	n.cluster.Handle(callKeptBackups, withoutBody(n.backups.handleKeptBackups))
 	n.cluster.Handle(callEnforce, n.handleEnforce)
 	n.cluster.Handle(callSearchAudit, n.handleSearchAudit)
-	n.cluster.Handle(callTakeKeys, n.takeKeysHandler())
+	n.cluster.Handle(callTakeKeys, n.intake.handleTakeKeys)
 }
 
 // answer is the answer of one node to callAll.
@@ -128,8 +128,8 @@ func (e *unitError) Error() string { return fmt.Sprintf("crypto unit %d: %s", e.
 func (e *unitError) Unwrap() error { return e.kind }
 
 // callUnit makes a call to the node of a unit, and returns an error that package admin understands.
-func (n *Node) callUnit(ctx context.Context, number uint32, method string, body []byte) ([]byte, error) {
-	result, err := n.cluster.Call(ctx, number, method, body)
+func callUnit(ctx context.Context, c *cluster.Cluster, number uint32, method string, body []byte) ([]byte, error) {
+	result, err := c.Call(ctx, number, method, body)
 	if errors.Is(err, cluster.ErrUnreachable) {
 		return nil, err
 	}
@@ -145,7 +145,7 @@ func (n *Node) callUnit(ctx context.Context, number uint32, method string, body 
 }
 
 func (n adminBackend) Report(ctx context.Context, number uint32) ([]byte, error) {
-	return n.callUnit(ctx, number, callReport, nil)
+	return callUnit(ctx, n.cluster, number, callReport, nil)
 }
 
 func (n *Node) handleReport(context.Context) ([]byte, error) {
@@ -166,7 +166,7 @@ func (n adminBackend) SetAdministrators(ctx context.Context, number uint32, admi
 	if err != nil {
 		return err
 	}
-	_, err = n.callUnit(ctx, number, callSetAdministrators, body)
+	_, err = callUnit(ctx, n.cluster, number, callSetAdministrators, body)
 	return err
 }
 
@@ -203,7 +203,7 @@ type loadPartResponse struct {
 }
 
 func (n adminBackend) LoadPart(ctx context.Context, number uint32, envelope []byte) (reply []byte, loaded bool, err error) {
-	body, err := n.callUnit(ctx, number, callLoadPart, envelope)
+	body, err := callUnit(ctx, n.cluster, number, callLoadPart, envelope)
 	if err != nil {
 		return nil, false, err
 	}

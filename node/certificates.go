@@ -144,23 +144,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 	n.work.Go(func() { n.watchRevocations(ctx) })
 	path := n.config.Sealing.KeyFile
 	seen := cluster.FileVersionOf(path)
-	if n.sealer.Expired() != nil {
-		n.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", n.sealer.Expired())
-	}
-	if n.config.Sealing.Transit != nil && n.config.Sealing.Type == SealingKeyFile {
-		n.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")
-	}
-	if s := n.config.Sealing; !s.isHardware() && (s.PKCS11 != nil || s.TPMDevice != "") {
-		n.log.Warn("the TPM or token of this node only decrypts: to seal with it, set sealing.type to tpm or pkcs11")
-	}
-	switch {
-	case !n.sealer.NeedsReseal():
-		n.isSealedAsConfigured.Store(true)
-	case n.config.Sealing.hasOnlyFiles(): // the key was replaced while the node was down
-		n.reloadSealingKeys()
-	default:
-		n.resealAfterStart()
-	}
+	n.resealer.start()
 	var expiries expiryLog
 	for {
 		expiries.update(n)
@@ -175,7 +159,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 		n.closeRejected() // it loads changed certificates
 		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {
 			seen = now
-			n.reloadSealingKeys()
+			n.resealer.reloadSealingKeys()
 		}
 	}
 }

@@ -5,13 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/api/client"
+	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/fsm"
 	"tumbler/quiet"
+	"tumbler/rewrap"
 )
 
 const (
@@ -26,11 +31,22 @@ const (
 	backupCountInterval = 10 * time.Second
 )
 
-// cleanupState is what a node reports about its clean-up, besides fsm.Store.Cleaned.
-type cleanupState struct {
+// cleaner removes deleted and replaced keys from the files of this node.
+type cleaner struct {
+	config       *Config
+	log          hclog.Logger
+	store        *fsm.Store
+	cluster      *cluster.Cluster
+	replica      *replica
+	peers        *peerMonitor
+	space        *rewriteSpace
+	work         *sync.WaitGroup
+	setAside     *setAsideKeys
+	backups      *schedule.Schedule // nil: the node has no schedule
+	backpressure func(context.Context) (rewrap.Backpressure, error)
+
 	problem        atomic.Value // a string: why the last attempt failed
 	earlierBackups atomic.Int64
-	claimed        atomic.Uint64 // bytes, see claimSpaceToRewrite
 }
 
 // leadCleanup starts a clean-up when one is due, and ends it when all members have finished.
@@ -49,24 +65,24 @@ func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error
 	return err
 }
 
-// runCleanups does this node's part of each clean-up, until ctx ends.
-func (n *Node) runCleanups(ctx context.Context) {
-	go n.countEarlierBackups(ctx) // not in n.work: the node must stop even if that disk hangs
-	log := quiet.New(n.log.Named("cleanup"), quiet.Retries)
+// run does this node's part of each clean-up, until ctx ends.
+func (c *cleaner) run(ctx context.Context) {
+	go c.countEarlierBackups(ctx) // not in c.work: the node must stop even if that disk hangs
+	log := quiet.New(c.log.Named("cleanup"), quiet.Retries)
 	for pause := checkInterval; sleep(ctx, pause); {
-		index, ok := n.waitForCleanup(ctx)
+		index, ok := c.waitForCleanup(ctx)
 		if !ok {
 			return
 		}
 		started := time.Now()
-		if err := n.cleanUp(ctx, index); err == nil {
+		if err := c.cleanUp(ctx, index); err == nil {
 			pause = checkInterval
-			n.cleanup.problem.Store("")
+			c.problem.Store("")
 			log.Info("removed deleted and replaced keys from the files of this node",
 				"took", time.Since(started).Round(time.Millisecond).String())
 		} else if ctx.Err() == nil {
 			if pause = min(2*pause, maxCleanupRetry); pause > time.Second { // a snapshot can disturb an attempt
-				n.cleanup.problem.Store(err.Error())
+				c.problem.Store(err.Error())
 			}
 			log.Warn("cannot finish the clean-up, will try again", "error", err)
 		}
@@ -75,16 +91,16 @@ func (n *Node) runCleanups(ctx context.Context) {
 
 // waitForCleanup returns the index of a clean-up as soon as this node has one to do. It returns
 // false if the node stops.
-func (n *Node) waitForCleanup(ctx context.Context) (index uint64, ok bool) {
+func (c *cleaner) waitForCleanup(ctx context.Context) (index uint64, ok bool) {
 	for {
-		_, changed := n.store.Watch()
-		view, err := n.store.View()
+		_, changed := c.store.Watch()
+		view, err := c.store.View()
 		if err != nil {
 			return 0, false
 		}
 		index = view.Cleanup().Index
 		view.Close()
-		if n.store.Cleaned() < index {
+		if c.store.Cleaned() < index {
 			return index, true
 		}
 		if !sleepUntilChange(ctx, changed, recheckInterval) {
@@ -93,85 +109,68 @@ func (n *Node) waitForCleanup(ctx context.Context) (index uint64, ok bool) {
 	}
 }
 
-func (n *Node) cleanUp(ctx context.Context, index uint64) error {
+func (c *cleaner) cleanUp(ctx context.Context, index uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	n.work.Go(func() {
+	c.work.Go(func() {
 		for sleep(ctx, checkInterval) {
-			_, _ = n.backpressure(ctx) // slows the compactions down while clients wait
+			_, _ = c.backpressure(ctx) // slows the compactions down while clients wait
 		}
 	})
-	if err := n.pruneSetAside(ctx); err != nil {
+	if err := c.setAside.prune(ctx); err != nil {
 		return err
 	}
 	// With less than min_free_mib, the node would reject new keys.
-	keep := n.config.Disk.minFreeBytes()
-	release, err := n.claimSpaceToRewrite(keep)
+	keep := c.config.Disk.minFreeBytes()
+	release, err := c.space.claim(keep)
 	if err != nil {
-		if err := n.cleanLog(ctx, index); err != nil { // frees the old snapshot and the log's tables
+		if err := c.cleanLog(ctx, index); err != nil { // frees the old snapshot and the log's tables
 			return err
 		}
-		if release, err = n.claimSpaceToRewrite(keep); err != nil {
+		if release, err = c.space.claim(keep); err != nil {
 			return err
 		}
 	}
 	defer release()
-	return n.store.Clean(ctx, func(index uint64) error { return n.cleanLog(ctx, index) })
-}
-
-// claimSpaceToRewrite returns an error unless keep bytes stay free while the store is written
-// again. A backup and a clean-up both follow a rotation, so the space counts as used until release.
-func (n *Node) claimSpaceToRewrite(keep uint64) (release func(), err error) {
-	size, sizeErr := n.store.CleanupBytes()
-	free, freeErr := diskFree(n.config.DataDir)
-	if err := errors.Join(sizeErr, freeErr); err != nil {
-		return nil, err
-	}
-	release = func() { n.cleanup.claimed.Add(-size) }
-	if needed := n.cleanup.claimed.Add(size) + keep; free < needed {
-		release()
-		return nil, fmt.Errorf("the disk of data_dir has %d MiB free, and needs %d MiB: free some space",
-			free>>20, needed>>20+1)
-	}
-	return release, nil
+	return c.store.Clean(ctx, func(index uint64) error { return c.cleanLog(ctx, index) })
 }
 
 // cleanLog replaces the snapshot, and erases the entries before index. It first lets the members
 // that answer get these entries. A follower waits too, because it may become the leader.
-func (n *Node) cleanLog(ctx context.Context, index uint64) error {
+func (c *cleaner) cleanLog(ctx context.Context, index uint64) error {
 	isBehind := func(r peerReport) bool { return r.Applied < index }
 	waiting, cancel := context.WithTimeout(ctx, followerTimeout)
 	defer cancel()
-	for slices.ContainsFunc(n.peers.allReports(), isBehind) {
+	for slices.ContainsFunc(c.peers.allReports(), isBehind) {
 		if !sleep(waiting, checkInterval) {
 			break
 		}
 	}
-	if err := n.cluster.EraseBefore(ctx, index); !errors.Is(err, cluster.ErrNoNewEntry) {
+	if err := c.cluster.EraseBefore(ctx, index); !errors.Is(err, cluster.ErrNoNewEntry) {
 		return err
 	}
-	if _, err := n.replica.Propose(ctx, &fsm.DismissNotifications{}); err != nil { // changes nothing
+	if _, err := c.replica.Propose(ctx, &fsm.DismissNotifications{}); err != nil { // changes nothing
 		return err
 	}
-	return n.cluster.EraseBefore(ctx, index)
+	return c.cluster.EraseBefore(ctx, index)
 }
 
 // countEarlierBackups keeps the number of backups under earlier master keys up to date.
-func (n *Node) countEarlierBackups(ctx context.Context) {
+func (c *cleaner) countEarlierBackups(ctx context.Context) {
 	var countedEpoch uint64
 	var countedAt time.Time
-	for n.backups != nil {
-		_, changed := n.store.Watch()
-		view, err := n.store.View()
+	for c.backups != nil {
+		_, changed := c.store.Watch()
+		view, err := c.store.View()
 		if err != nil {
 			return
 		}
-		c, retires := view.Cluster(), view.Retirement().Cutover.Index != 0
+		state, retires := view.Cluster(), view.Retirement().Cutover.Index != 0
 		view.Close()
-		if retires && (c.Epochs.Current != countedEpoch || time.Since(countedAt) > backupCountInterval) {
-			countedEpoch, countedAt = c.Epochs.Current, time.Now()
-			count := n.backups.CountEarlier(c.Instance.String(), n.config.Number, countedEpoch)
-			n.cleanup.earlierBackups.Store(int64(count))
+		if retires && (state.Epochs.Current != countedEpoch || time.Since(countedAt) > backupCountInterval) {
+			countedEpoch, countedAt = state.Epochs.Current, time.Now()
+			count := c.backups.CountEarlier(state.Instance.String(), c.config.Number, countedEpoch)
+			c.earlierBackups.Store(int64(count))
 		}
 		if !sleepUntilChange(ctx, changed, recheckInterval) {
 			return
@@ -179,9 +178,33 @@ func (n *Node) countEarlierBackups(ctx context.Context) {
 	}
 }
 
-func (n *Node) cleanupReport() client.NodeCleanup {
-	problem, _ := n.cleanup.problem.Load().(string)
+func (c *cleaner) report() client.NodeCleanup {
+	problem, _ := c.problem.Load().(string)
 	return client.NodeCleanup{
-		Index: n.store.Cleaned(), Error: problem, EarlierBackups: int(n.cleanup.earlierBackups.Load()),
+		Index: c.store.Cleaned(), Error: problem, EarlierBackups: int(c.earlierBackups.Load()),
 	}
+}
+
+// rewriteSpace shares the free disk space among the jobs that write the store again.
+type rewriteSpace struct {
+	store   *fsm.Store
+	dataDir string
+	claimed atomic.Uint64 // bytes
+}
+
+// claim returns an error unless keep bytes stay free while the store is written
+// again. A backup and a clean-up both follow a rotation, so the space counts as used until release.
+func (s *rewriteSpace) claim(keep uint64) (release func(), err error) {
+	size, sizeErr := s.store.CleanupBytes()
+	free, freeErr := diskFree(s.dataDir)
+	if err := errors.Join(sizeErr, freeErr); err != nil {
+		return nil, err
+	}
+	release = func() { s.claimed.Add(-size) }
+	if needed := s.claimed.Add(size) + keep; free < needed {
+		release()
+		return nil, fmt.Errorf("the disk of data_dir has %d MiB free, and needs %d MiB: free some space",
+			free>>20, needed>>20+1)
+	}
+	return release, nil
 }

@@ -177,7 +177,7 @@ func (n *Node) notReadyReason() string {
 		return reason
 	}
 	_, hasLeader := n.cluster.Leader()
-	if reason := n.joiningReason(); reason != "" {
+	if reason := n.joiner.progress(); reason != "" {
 		return reason
 	}
 	switch {

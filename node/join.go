@@ -11,137 +11,66 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"time"
 
-	"tumbler/api/admin"
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/cluster"
+	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/durable"
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/kms"
-	"tumbler/strictjson"
+	"tumbler/node/internal/clock"
 )
 
-// JoinPlanFile is the file in data_dir with a JoinPlan, as JSON. The node deletes it when it is a
-// member. The plan is not in the configuration, so that a node whose disk is lost or not mounted
-// never creates a second cluster.
-const JoinPlanFile = "join.json"
+// joiner makes the node a member of a cluster: it creates one, or joins one.
+type joiner struct {
+	config       *Config
+	log          hclog.Logger
+	unit         *cryptounit.Unit
+	store        *fsm.Store
+	cluster      *cluster.Cluster
+	replica      *replica
+	peers        *peerMonitor
+	clock        *clock.Clock
+	caughtUp     *atomic.Bool
+	beginOwnCall func(action, name string) *audit.Call
+	fail         func(error)
 
-// JoinPlan tells a new node how it becomes a member without an operator: it creates the cluster, or
-// it joins with a token. `tumbler setup` writes the plan.
-type JoinPlan struct {
-	Peers   []string    `json:"peers"`            // addresses of the other nodes' ports for nodes, as host:port
-	Expires time.Time   `json:"expires"`          // after this time the node does not create the cluster, and the tokens are not valid
-	Token   string      `json:"token,omitempty"`  // join token, unless the node creates the cluster
-	Create  *NewCluster `json:"create,omitempty"` // not nil if the node creates the cluster
-	// AfterOrder says that the cluster admits the node only after administrators have signed for
-	// it.
-	AfterOrder bool `json:"after_order,omitempty"`
-	// Admit is only for a node that is restored from a backup. It has the tokens of the other
-	// nodes, which were invited before the restore.
-	Admit []InvitedToken `json:"admit,omitempty"`
-}
-
-// NewCluster has the first API key and the first join tokens of a cluster, without their secrets.
-type NewCluster struct {
-	By         string         `json:"by"` // name of the operator
-	APIKeyID   order.ID       `json:"api_key_id"`
-	APIKeyHash order.Digest   `json:"api_key_hash"`
-	Tokens     []InvitedToken `json:"tokens,omitempty"`
-}
-
-// InvitedToken is the join token of one node, without its secret.
-type InvitedToken struct {
-	Node uint32       `json:"node"`
-	ID   order.ID     `json:"id"`
-	Hash order.Digest `json:"hash"`
-}
-
-const firstAPIKeyName = "bootstrap"
-
-// PlanCluster returns the plans for the nodes of a new cluster, and the secret of its first API
-// key. Node N is at addresses[N-1], and has plans[N-1]. Node 1 creates the cluster. by is the name
-// of the operator.
-func PlanCluster(addresses []string, by string, expires time.Time) (plans []JoinPlan, apiKey string, err error) {
-	key, apiKey, err := order.NewAPIKey(firstAPIKeyName)
-	if err != nil {
-		return nil, "", err
-	}
-	create := &NewCluster{By: by, APIKeyID: key.ID, APIKeyHash: key.Hash}
-	plans = []JoinPlan{{Peers: addresses[1:], Expires: expires, Create: create}}
-	for i := 1; i < len(addresses); i++ {
-		token, id, hash := admin.NewToken()
-		create.Tokens = append(create.Tokens, InvitedToken{Node: uint32(i + 1), ID: id, Hash: hash})
-		plans = append(plans, JoinPlan{Peers: append(addresses[:i:i], addresses[i+1:]...), Expires: expires, Token: token})
-	}
-	return plans, apiKey, nil
-}
-
-// PlanRestore returns the plans for the nodes of a cluster that will be restored at address: first
-// that of the restored node, and then one for each number in others.
-func PlanRestore(address string, others []uint32, expires time.Time) []JoinPlan {
-	plans := []JoinPlan{{Peers: []string{}, Expires: expires}}
-	for _, number := range others {
-		token, id, hash := admin.NewToken()
-		plans[0].Admit = append(plans[0].Admit, InvitedToken{Node: number, ID: id, Hash: hash})
-		plans = append(plans, JoinPlan{Peers: []string{address}, Expires: expires, Token: token, AfterOrder: true})
-	}
-	return plans
-}
-
-// Validate returns an error if a node cannot follow the plan.
-func (p JoinPlan) Validate() error {
-	switch {
-	case (p.Create != nil) != (len(p.Admit) > 0) && p.Token == "":
-		return nil
-	case p.Create != nil || len(p.Admit) > 0 || len(p.Peers) == 0:
-		return errors.New("it must either create a cluster, or have a join token and the address of a member")
-	}
-	_, _, err := admin.ParseToken(p.Token)
-	return err
-}
-
-// Expired reports whether it is too late for the plan, by the clock of this machine.
-func (p JoinPlan) Expired() bool { return wallClock().After(p.Expires) }
-
-// ExpiredInvitationAdvice says what to do if a JoinPlan has expired.
-const ExpiredInvitationAdvice = "write a new one with `tumbler setup invite`. If no node of the cluster runs yet, begin again with a new directory (--dir)"
-
-func decodeJoinPlan(data []byte) (plan JoinPlan, err error) {
-	if err := strictjson.Unmarshal(data, &plan); err != nil {
-		return plan, err
-	}
-	return plan, plan.Validate()
+	plan    atomic.Pointer[JoinPlan]    // the newest one
+	problem atomic.Pointer[joinProblem] // not nil while the node follows a JoinPlan
 }
 
 // createCluster creates a Raft log with this node as the only member, and proposes the first
 // command. If it was interrupted by a crash, the next call completes the rest. If that is not
 // possible, the next call returns cluster.ErrInterrupted: then raft/ and state/ in data_dir must be
 // emptied.
-func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire time.Time) (id fsm.ID, err error) {
-	if n.store.FeatureLevel() != 0 {
+func (j *joiner) createCluster(ctx context.Context, c NewCluster, tokensExpire time.Time) (id fsm.ID, err error) {
+	if j.store.FeatureLevel() != 0 {
 		return id, fsm.ErrAlreadyBootstrapped
 	}
-	instance, err := order.ParseID(n.config.Instance)
+	instance, err := order.ParseID(j.config.Instance)
 	if err != nil {
 		return id, fmt.Errorf("instance: %w", err)
 	}
-	if !n.cluster.Bootstrapped() {
-		if unit := n.unit.Status(); !unit.Cluster.IsZero() {
+	if !j.cluster.Bootstrapped() {
+		if unit := j.unit.Status(); !unit.Cluster.IsZero() {
 			return id, fmt.Errorf("the crypto unit of this node belongs to cluster %v: %w", unit.Cluster, cluster.ErrLostLog)
 		}
-		if err := n.cluster.Bootstrap(ctx); err != nil {
+		if err := j.cluster.Bootstrap(ctx); err != nil {
 			return id, err
 		}
 	}
-	if err := n.peers.waitForTime(ctx); err != nil {
+	if err := j.peers.waitForTime(ctx); err != nil {
 		return id, err
 	}
 	rand.Read(id[:])
-	created := fsm.Change{At: fsm.TimeOf(n.clock.Now()), By: c.By}
+	created := fsm.Change{At: fsm.TimeOf(j.clock.Now()), By: c.By}
 	bootstrap := &fsm.Bootstrap{
 		Cluster: id, Instance: instance, Incarnation: 1, FeatureLevel: supportedFeatureLevel(),
 		APIKey: &fsm.APIKeyRecord{ID: c.APIKeyID, Hash: c.APIKeyHash, Name: firstAPIKeyName, Grants: []fsm.Grant{{Role: string(kms.RoleManager)}}, Created: created},
@@ -149,18 +78,18 @@ func (n *Node) createCluster(ctx context.Context, c NewCluster, tokensExpire tim
 	for _, t := range c.Tokens {
 		bootstrap.Tokens = append(bootstrap.Tokens, fsm.TokenRecord{ID: t.ID, Hash: t.Hash, Unit: t.Node, Expires: fsm.TimeOf(tokensExpire), Created: created})
 	}
-	_, err = n.replica.Propose(ctx, bootstrap)
+	_, err = j.replica.Propose(ctx, bootstrap)
 	return id, err
 }
 
 // join makes this node a member of the cluster of the node at address. After the token it sends the
 // identity of this node's unit, the configured instance, and the feature level that this release
 // supports. Node.admit checks them on the leader.
-func (n *Node) join(ctx context.Context, address, token string) error {
+func (j *joiner) join(ctx context.Context, address, token string) error {
 	if token != "" {
-		token += "/" + n.unit.Status().Identity.String() + "/" + n.config.Instance + "/" + fmt.Sprint(supportedFeatureLevel())
+		token += "/" + j.unit.Status().Identity.String() + "/" + j.config.Instance + "/" + fmt.Sprint(supportedFeatureLevel())
 	}
-	return n.cluster.Join(ctx, address, token)
+	return j.cluster.Join(ctx, address, token)
 }
 
 // joinProblem says why a node that follows a JoinPlan is not a member yet.
@@ -178,31 +107,31 @@ const (
 var errJoinPlan = errors.New("cannot use the file")
 
 // planJoin gives the node a JoinPlan while it runs.
-func (n *Node) planJoin(in client.JoinPlan) error {
+func (j *joiner) planJoin(in client.JoinPlan) error {
 	plan := JoinPlan{Peers: in.Members, Token: in.Token, AfterOrder: true}
 	data, err := json.Marshal(plan)
 	if err == nil {
-		err = failpoint.Step("join-plan", func() error { return durable.Replace(filepath.Join(n.config.DataDir, JoinPlanFile), data) })
+		err = failpoint.Step("join-plan", func() error { return durable.Replace(filepath.Join(j.config.DataDir, JoinPlanFile), data) })
 	}
 	if err == nil {
-		n.joinPlan.Store(&plan)
+		j.plan.Store(&plan)
 	}
 	return err
 }
 
-// followJoinPlans calls followJoinPlan at the start, and until the node is a member.
-func (n *Node) followJoinPlans(ctx context.Context) {
-	for n.followJoinPlan(ctx); !n.caughtUp.Load() && sleep(ctx, joinRetryInterval); {
-		if n.joinPlan.Load() != nil {
-			n.followJoinPlan(ctx)
+// run calls followJoinPlan at the start, and until the node is a member.
+func (j *joiner) run(ctx context.Context) {
+	for j.followJoinPlan(ctx); !j.caughtUp.Load() && sleep(ctx, joinRetryInterval); {
+		if j.plan.Load() != nil {
+			j.followJoinPlan(ctx)
 		}
 	}
 }
 
 // followJoinPlan makes this node a member, if data_dir has a JoinPlan. It also tries again after a
 // rejection, because an operator may remove the cause.
-func (n *Node) followJoinPlan(ctx context.Context) {
-	path := filepath.Join(n.config.DataDir, JoinPlanFile)
+func (j *joiner) followJoinPlan(ctx context.Context) {
+	path := filepath.Join(j.config.DataDir, JoinPlanFile)
 	data, err := durable.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return
@@ -212,26 +141,26 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 		plan, err = decodeJoinPlan(data)
 	}
 	if err != nil {
-		n.fail(fmt.Errorf("%w %s: %w. Run `tumbler setup` with a new invitation", errJoinPlan, path, err))
+		j.fail(fmt.Errorf("%w %s: %w. Run `tumbler setup` with a new invitation", errJoinPlan, path, err))
 		return
 	}
-	n.joinProblem.Store(&joinProblem{reason: "the node is looking for its cluster"})
-	defer n.joinProblem.Store(nil)
+	j.problem.Store(&joinProblem{reason: "the node is looking for its cluster"})
+	defer j.problem.Store(nil)
 	attempt := func() *joinProblem {
-		if newer := n.joinPlan.Swap(nil); newer != nil {
+		if newer := j.plan.Swap(nil); newer != nil {
 			plan = *newer
 		}
 		if plan.Create != nil {
-			return n.createAsPlanned(ctx, plan)
+			return j.createAsPlanned(ctx, plan)
 		}
 		if len(plan.Admit) > 0 {
-			return n.admitAsPlanned(ctx, plan)
+			return j.admitAsPlanned(ctx, plan)
 		}
-		return n.joinAsPlanned(ctx, plan)
+		return j.joinAsPlanned(ctx, plan)
 	}
 	for problem := attempt(); problem != nil; problem = attempt() {
-		if previous := n.joinProblem.Swap(problem); *previous != *problem && ctx.Err() == nil {
-			n.log.Warn("the node is not a member yet, and keeps trying", "reason", problem.reason)
+		if previous := j.problem.Swap(problem); *previous != *problem && ctx.Err() == nil {
+			j.log.Warn("the node is not a member yet, and keeps trying", "reason", problem.reason)
 		}
 		select {
 		case <-ctx.Done():
@@ -239,33 +168,33 @@ func (n *Node) followJoinPlan(ctx context.Context) {
 		case <-time.After(joinRetryInterval):
 		}
 	}
-	if err := errors.Join(failpoint.Step("join-plan-removal", func() error { return os.Remove(path) }), syncDir(n.config.DataDir)); err != nil {
-		n.fail(err)
+	if err := errors.Join(failpoint.Step("join-plan-removal", func() error { return os.Remove(path) }), syncDir(j.config.DataDir)); err != nil {
+		j.fail(err)
 	}
 }
 
 // createAsPlanned creates the cluster, unless it exists already. It returns nil if this node is a
 // member afterwards.
-func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
-	if !n.cluster.Bootstrapped() {
+func (j *joiner) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+	if !j.cluster.Bootstrapped() {
 		for _, address := range plan.Peers {
-			if n.cluster.IsMemberAt(ctx, address) {
+			if j.cluster.IsMemberAt(ctx, address) {
 				return &joinProblem{rejected: true, reason: "this node's invitation creates a new cluster, but the node at " + address + " belongs to one already. " +
-					"To replace a lost node, administrators run " + fmt.Sprintf("`tumbler node replace %d`", n.config.Number)}
+					"To replace a lost node, administrators run " + fmt.Sprintf("`tumbler node replace %d`", j.config.Number)}
 			}
 		}
 		if plan.Expired() {
 			return &joinProblem{rejected: true, reason: "this node's invitation has expired: " + ExpiredInvitationAdvice}
 		}
 	}
-	if n.store.FeatureLevel() != 0 { // the node was stopped after it had created the cluster
+	if j.store.FeatureLevel() != 0 { // the node was stopped after it had created the cluster
 		return nil
 	}
-	call := n.beginOwnCall("setup.create", plan.Create.By)
+	call := j.beginOwnCall("setup.create", plan.Create.By)
 	call.Detail, call.Grants = "API key "+plan.Create.APIKeyID.String(), []string{string(kms.RoleManager)}
 	err := call.Start()
 	if err == nil {
-		_, err = n.createCluster(ctx, *plan.Create, plan.Expires)
+		_, err = j.createCluster(ctx, *plan.Create, plan.Expires)
 	}
 	if err != nil && !errors.Is(err, fsm.ErrAlreadyBootstrapped) {
 		_ = call.End(audit.Failed, "create_failed") // the audit log reports its own failure
@@ -276,19 +205,19 @@ func (n *Node) createAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 }
 
 // admitAsPlanned creates the join tokens of a restored cluster.
-func (n *Node) admitAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
-	view, err := n.replica.Read(ctx) // afterwards the node knows the cluster's time
+func (j *joiner) admitAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+	view, err := j.replica.Read(ctx) // afterwards the node knows the cluster's time
 	if err != nil {
 		return &joinProblem{reason: "waiting for the restored cluster to start (" + err.Error() + ")"}
 	}
 	view.Close()
 	const by = "invitation"
 	for _, t := range plan.Admit {
-		call := n.beginOwnCall("setup.admit", by)
+		call := j.beginOwnCall("setup.admit", by)
 		call.Detail = fmt.Sprintf("join token %v for node %d", t.ID, t.Node)
 		if err = call.Start(); err == nil {
-			_, err = n.replica.Propose(ctx, &fsm.CreateToken{Token: fsm.TokenRecord{
-				ID: t.ID, Hash: t.Hash, Unit: t.Node, Expires: fsm.TimeOf(plan.Expires), Created: fsm.Change{At: fsm.TimeOf(n.clock.Now()), By: by},
+			_, err = j.replica.Propose(ctx, &fsm.CreateToken{Token: fsm.TokenRecord{
+				ID: t.ID, Hash: t.Hash, Unit: t.Node, Expires: fsm.TimeOf(plan.Expires), Created: fsm.Change{At: fsm.TimeOf(j.clock.Now()), By: by},
 			}})
 		}
 		if err != nil && !errors.Is(err, fsm.ErrTokenExists) {
@@ -302,16 +231,16 @@ func (n *Node) admitAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 
 // joinAsPlanned asks one peer after the other to admit this node. It returns nil if this node is a
 // member afterwards.
-func (n *Node) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
+func (j *joiner) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem {
 	var first error
 	for _, address := range plan.Peers {
-		if n.cluster.IsVoter() {
+		if j.cluster.IsVoter() {
 			return nil
 		}
-		err := n.joinUnlessStalled(ctx, address, plan.Token)
+		err := j.joinUnlessStalled(ctx, address, plan.Token)
 		switch {
 		case err == nil:
-			call := n.beginOwnCall("setup.join", "invitation")
+			call := j.beginOwnCall("setup.join", "invitation")
 			call.Detail = "through " + address
 			_ = call.End(audit.Done, "") // the node is a member nevertheless, and the audit log reports its own failure
 			return nil
@@ -330,7 +259,7 @@ var errJoinStalled = errors.New("the join makes no progress")
 
 // joinUnlessStalled is like join, but it returns errJoinStalled if nothing arrives for
 // joinStallTimeout. The node at address may have died meanwhile.
-func (n *Node) joinUnlessStalled(ctx context.Context, address, token string) error {
+func (j *joiner) joinUnlessStalled(ctx context.Context, address, token string) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() {
@@ -341,28 +270,28 @@ func (n *Node) joinUnlessStalled(ctx context.Context, address, token string) err
 				return
 			case <-time.After(joinStallTimeout):
 			}
-			now, _ := n.cluster.JoinProgress()
+			now, _ := j.cluster.JoinProgress()
 			if now.Received == last.Received && now.LastIndex == last.LastIndex {
 				cancel(errJoinStalled)
 			}
 			last = now
 		}
 	}()
-	err := n.join(ctx, address, token)
+	err := j.join(ctx, address, token)
 	if err != nil && errors.Is(context.Cause(ctx), errJoinStalled) {
 		return fmt.Errorf("joining at %s: %w", address, errJoinStalled)
 	}
 	return err
 }
 
-// joiningReason says how far this node has got with becoming a member. It returns "" if the node is
+// progress says how far this node has got with becoming a member. It returns "" if the node is
 // not trying to become one.
-func (n *Node) joiningReason() string {
-	if n.caughtUp.Load() {
+func (j *joiner) progress() string {
+	if j.caughtUp.Load() {
 		return ""
 	}
 	const mebibytes = "the node is joining the cluster: it has received %s of %s MiB of the key store"
-	switch p, running := n.cluster.JoinProgress(); {
+	switch p, running := j.cluster.JoinProgress(); {
 	case !running:
 	case p.Waiting != nil:
 		return "the node is waiting until the cluster has a leader that admits it (" + p.Waiting.Error() + ")"
@@ -370,10 +299,10 @@ func (n *Node) joiningReason() string {
 		return fmt.Sprintf(mebibytes, client.FormatCount(uint64(p.Received/mebibyte)), client.FormatCount(uint64(p.Total+mebibyte-1)/mebibyte))
 	case p.LastIndex > 0:
 		return "the node is joining the cluster: it has the log up to entry " + client.FormatCount(p.LastIndex)
-	case n.joinProblem.Load() == nil:
+	case j.problem.Load() == nil:
 		return "the node is joining the cluster"
 	}
-	if problem := n.joinProblem.Load(); problem != nil {
+	if problem := j.problem.Load(); problem != nil {
 		return problem.reason
 	}
 	return ""
@@ -398,7 +327,7 @@ func (n *Node) serveSetupStatus(w http.ResponseWriter, r *http.Request) {
 		http.NotFound(w, r)
 		return
 	}
-	problem := n.joinProblem.Load()
+	problem := n.joiner.problem.Load()
 	status := SetupStatus{Number: n.config.Number, Fingerprint: n.unit.Status().Identity.String(), Member: n.caughtUp.Load() && problem == nil}
 	status.NotReady = n.notReadyReason()
 	status.NeedsOrder = problem != nil && problem.needsOrder

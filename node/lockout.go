@@ -19,39 +19,39 @@ const noteBackupTimeout = 20 * time.Second
 
 // awaitsBackup reports whether the lockout awaits a backup with this log index, and all else
 // is renewed. A restore of an earlier backup would bring stolen keys back.
-func (n *Node) awaitsBackup(ctx context.Context, index uint64) bool {
-	view, err := n.store.View()
+func (m *backupMaker) awaitsBackup(ctx context.Context, index uint64) bool {
+	view, err := m.store.View()
 	if err != nil {
 		return false
 	}
 	defer view.Close()
 	lockout, err := view.Lockout()
-	return err == nil && lockout.AwaitsBackup(index) && exposure.AllRenewed(ctx, view, fsm.TimeOf(n.clock.Now()))
+	return err == nil && lockout.AwaitsBackup(index) && exposure.AllRenewed(ctx, view, fsm.TimeOf(m.clock.Now()))
 }
 
 // noteBackup only logs a failure: the backup is good nevertheless.
-func (n *Node) noteBackup(ctx context.Context, index uint64) {
+func (m *backupMaker) noteBackup(ctx context.Context, index uint64) {
 	ctx, cancel := context.WithTimeout(ctx, noteBackupTimeout)
 	defer cancel()
-	if _, err := n.replica.Propose(ctx, &fsm.NoteBackup{Index: index}); err != nil {
-		n.log.Warn("cannot record the backup, so `tumbler cluster exposed` still asks for one", "error", err)
+	if _, err := m.replica.Propose(ctx, &fsm.NoteBackup{Index: index}); err != nil {
+		m.log.Warn("cannot record the backup, so `tumbler cluster exposed` still asks for one", "error", err)
 	}
 }
 
 // verifyIfAwaited decrypts every key of an operator's backup if the lockout awaits that backup,
 // and makes b note the backup when it is sent. dir has the snapshot.
-func (n *Node) verifyIfAwaited(ctx context.Context, b *admin.Backup, dir string, m backup.Manifest) {
-	if !n.awaitsBackup(ctx, m.Index) {
+func (m *backupMaker) verifyIfAwaited(ctx context.Context, b *admin.Backup, dir string, manifest backup.Manifest) {
+	if !m.awaitsBackup(ctx, manifest.Index) {
 		return
 	}
-	check := func(_ uint64, blob []byte) error { return n.unit.Check(blob) }
+	check := func(_ uint64, blob []byte) error { return m.unit.Check(blob) }
 	if err := fsm.VerifyCheckpoint(ctx, dir, supportedFeatureLevel(), check); err != nil {
-		n.log.Warn("cannot verify the backup, so `tumbler cluster exposed` asks for another", "error", err)
+		m.log.Warn("cannot verify the backup, so `tumbler cluster exposed` asks for another", "error", err)
 		return
 	}
 	write := b.Write
 	b.Write = func(w io.Writer) error {
-		return write(&endWriter{w, b.Size, func() { n.noteBackup(ctx, m.Index) }})
+		return write(&endWriter{w, b.Size, func() { m.noteBackup(ctx, manifest.Index) }})
 	}
 }
 

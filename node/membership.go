@@ -19,7 +19,7 @@ import (
 
 // admit decides on the leader whether a node may join, and uses up its token. sent has the token,
 // the identity of the node's unit, the instance for which the node is configured, and the feature
-// level that it supports, separated by slashes: see Node.join.
+// level that it supports, separated by slashes: see joiner.join.
 func (n *Node) admit(ctx context.Context, number uint32, sent string) error {
 	token, rest, _ := strings.Cut(sent, "/")
 	identity, rest, _ := strings.Cut(rest, "/")

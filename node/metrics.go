@@ -184,7 +184,7 @@ func (n *Node) collectKeys(send sendMetric, view *fsm.View) {
 	send(gauge, "managed_keys_out_of_sync", "Managed keys that stay out of sync; 0 on a node that serves no keys.",
 		float64(n.stuckKeys.Load()))
 	send(gauge, "keys_set_aside", "Keys and versions that the cluster lacks, in log entries that this node has set aside.",
-		float64(n.keysSetAside.Load()))
+		float64(n.setAside.lacking.Load()))
 	rotation, _ := view.Rotation()
 	for _, suspect := range rotation.SuspectBlobs {
 		n.damaged.add(suspect.Number)

@@ -20,7 +20,6 @@ import (
 	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/audit"
-	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
@@ -56,7 +55,6 @@ type Node struct {
 	audit         *audit.Log
 	auditSinks    *auditsink.Sinks
 	settings      []client.Setting // the result of Config.settings
-	hasOneDisk    atomic.Bool      // see client.NodeSetup.OneDisk
 	auditFiles    *auditsearch.Directory
 	sealer        *sealing.Sealer
 	store         *fsm.Store
@@ -69,9 +67,7 @@ type Node struct {
 	peers         *peerMonitor
 	clientLatency *latency.Meter
 	webhooks      *webhook.Sender
-	startCheck    *startCheck
 	credentials   *cluster.CertReloader    // of the API port
-	backups       *schedule.Schedule       // nil: the node has no schedule
 	requests      *overload.RequestLimiter // at the API port
 	lockFile      *os.File                 // in data_dir
 
@@ -81,23 +77,24 @@ type Node struct {
 	ep11           *ep11Service
 	administration *admin.Server
 
+	// Jobs with a state of their own, see jobs.go.
+	systemd      *systemdReporter
+	startCheck   *startCheck
+	storeCheck   *storeCheck
+	resealer     *resealer
+	sealingToken sealingToken
+	joiner       *joiner
+	backupMaker  *backupMaker
+	backups      *scheduledBackups
+	setAside     *setAsideKeys
+	cleaner      *cleaner
+	intake       *keyIntake
+
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
 	stuckKeys      atomic.Int64 // managed keys that stay out of sync
 	findings       atomic.Pointer[findings.Findings]
-	keysSetAside   atomic.Int64 // keys and versions that this node has set aside, and the cluster lacks
-	setAside       atomic.Pointer[client.SetAside]
-	storeDamage    atomic.Pointer[string] // what watchStore has found
-	cleanup        cleanupState
-	systemd        systemdState
-	sealingToken   sealingToken
 
-	isSealedAsConfigured atomic.Bool   // false until a start has sealed the unit's file again, if it must
-	sealedSince          atomic.Uint64 // see schedule.Judge.Present
-	datingBackup         sync.Mutex    // keeps the times of backups and increments in the order of their states
-
-	joinPlan       atomic.Pointer[JoinPlan]       // the newest one
-	joinProblem    atomic.Pointer[joinProblem]    // not nil while the node follows a JoinPlan
 	caughtUp       atomic.Bool                    // since the start, the node's state was up to date once
 	reconciled     atomic.Bool                    // the unit has nothing left to do
 	removedByOrder atomic.Uint64                  // number of the order that removed the unit, or 0
@@ -136,7 +133,7 @@ func Run(ctx context.Context, config Config) error {
 		}
 		if r.err != nil {
 			err := config.explainError(r.err)
-			(&Node{log: log}).notifySystemd("", "cannot start: "+firstLine(err))
+			(&systemdReporter{log: log}).notify("", "cannot start: "+firstLine(err))
 			return err
 		}
 		r.node.hangup = hangup
@@ -155,6 +152,7 @@ func openLog(c Config, to io.Writer) *logqueue.Log {
 // reason to failed.
 func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan error) (n *Node, err error) {
 	n = &Node{config: config, started: time.Now(), log: log, requests: overload.NewRequestLimiter(), failed: failed}
+	n.systemd = &systemdReporter{log: log}
 	if err := config.CheckOwner(os.Geteuid()); err != nil {
 		return nil, err
 	}
@@ -185,14 +183,14 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	if _, err := config.CheckCertificate(); err != nil {
 		n.log.Warn("correct the certificate", "error", err)
 	}
-	n.backups, n.settings = n.newBackupSchedule(), config.settings()
+	n.settings = config.settings()
 	if n.unit, err = cryptounit.Open(cryptounit.Config{
 		Dir: filepath.Join(config.DataDir, "unit"), Number: config.Number, Role: unitRole(config.Role), Sealer: n.sealer, Now: n.clock.Now,
 		AllowSingleCustodian: config.AllowSingleCustodian, OwnClock: wallClock,
 	}); err != nil {
 		return nil, err
 	}
-	n.notifySystemd("", "starting: opening the log and the store")
+	n.systemd.notify("", "starting: opening the log and the store")
 	if err = n.openState(); err != nil {
 		return nil, errors.Join(err, n.unit.Close())
 	}
@@ -200,12 +198,12 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 		selfCheck: n.ownSelfCheck, installation: installation.Detect(config.file)}
 	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = n.newWebhookSender()
-	n.startCheck = newStartCheck(config, n.unit)
 	n.requestMetrics = newRequestMetrics()
 	n.lastKeyGuard = n.newLastKeyGuard()
 	n.submitter = n.newStatementSubmitter()
 	n.audit = n.openAudit()
 	n.auditSinks, n.auditFiles = n.startAuditSinks(), auditsearch.NewDirectory(filepath.Join(config.DataDir, "audit"))
+	n.buildJobs()
 	n.handleCalls()
 	if err := n.openServices(); err != nil {
 		return nil, errors.Join(err, n.close())
@@ -316,7 +314,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, n.close())
 	}
-	for _, run := range []func(context.Context){n.followJoinPlans, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.runBackups} {
+	for _, run := range []func(context.Context){n.joiner.run, n.start, n.peers.run, n.watchRemoval, n.logNextSteps, n.stopOnSignal, n.watchCredentials, n.backups.run} {
 		n.work.Go(func() { run(ctx) })
 	}
 	n.log.Info("the node has started", "role", n.config.Role, "identity", n.unit.Status().Identity.String(), "api", n.config.Listen.API,
@@ -324,9 +322,9 @@ func (n *Node) serve(ctx context.Context) error {
 	if !ErasesKeys() {
 		n.log.Warn("this program does not erase keys from memory after use: " + ErasureAdvice())
 	}
-	n.work.Go(func() { n.reportToSystemd(ctx) })
-	n.work.Go(func() { n.watchStart(ctx) })
-	n.work.Go(func() { n.watchStore(ctx) })
+	n.work.Go(func() { n.systemd.run(ctx, n.notReadyReason) })
+	n.work.Go(func() { n.startCheck.run(ctx, n.log) })
+	n.work.Go(func() { n.storeCheck.run(ctx) })
 	if n.config.Sealing.Type == SealingTransit { // not in n.work: an engine or a file system that hangs must not delay the stop
 		go n.sealingToken.keepAlive(ctx, n.config, n.log.Named("sealing"))
 	}
@@ -349,7 +347,7 @@ func (n *Node) serve(ctx context.Context) error {
 		n.log.Info("the node was asked to stop")
 	}
 	stop()
-	n.reportStopToSystemd(err)
+	n.systemd.reportStop(err)
 	var closing sync.WaitGroup
 	for _, closeServer := range servers {
 		closing.Go(func() { closeServer(shutdownTimeout) })
@@ -388,83 +386,4 @@ func (n *Node) closeAfter(reason error) error {
 		n.log.Warn("stopping without closing all files, because that takes too long")
 		return nil
 	}
-}
-
-// start waits until the node has caught up with its cluster, and then starts its work.
-func (n *Node) start(ctx context.Context) {
-	if n.config.Maintenance {
-		n.log.Warn(maintenanceReason)
-		return
-	}
-	startup := reconcile.StartupCheck{Submitter: n.submitter, Bootstrapped: n.cluster.Bootstrapped}
-	err := startup.Wait(ctx)
-	if err == nil && ctx.Err() == nil {
-		err = n.checkInstance()
-	}
-	if err != nil {
-		n.fail(err)
-	}
-	if err != nil || ctx.Err() != nil {
-		return
-	}
-	n.caughtUp.Store(true)
-	n.log.Info("the node has caught up with its cluster")
-
-	reconciler, repairer := reconcile.NewReconciler(n.submitter, n.reconciled.Store), reconcile.NewRepairer(n.submitter)
-	runner, err := rewrap.NewRunner(rewrap.Config{
-		Number: n.config.Number, Unit: n.unit, OnUnitError: n.handleUnitError, Proposer: n.replica, Submitter: n.submitter, Store: n.store,
-		Reporter: rewrapReporter{repairer, n}, Backpressure: n.backpressure, MaxClientLatency: n.config.Rewrap.MaxClientLatency, Now: n.clock.Now,
-		Logger: quiet.New(n.log.Named("rewrap"), quiet.Retries),
-	})
-	if err != nil {
-		n.fail(err)
-		return
-	}
-	runRewrap := func(ctx context.Context) {
-		if err := runner.Run(ctx); err != nil {
-			n.fail(err)
-		}
-	}
-	n.work.Go(func() { n.runCleanups(ctx) })
-	n.work.Go(func() { n.flushAfterRotations(ctx) })
-	leader := &leaderLoop{Node: n, log: quiet.New(n.log.Named("leader"), quiet.Retries)}
-	sendWebhooks := func(ctx context.Context) {
-		if !n.replica.isPractice() {
-			n.webhooks.Run(ctx, n.cluster.LeaderCh())
-		}
-	}
-	loops := []host.Loop{
-		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks,
-		n.replaceOwnKeys, n.watchProcessors, n.watchProgress,
-		n.followStandingOrder, n.followProposals, n.watchFindings, n.recordSettings, n.watchSetAside,
-	}
-	for _, run := range append(loops, loopsOf(n.services, n.replica.isLeader)...) {
-		n.work.Go(func() { run(ctx) })
-	}
-}
-
-// backpressure tells package rewrap how busy the cluster is. If the disk of a member is nearly
-// full, no node rewraps. If clients wait, it also paces the store.
-func (n *Node) backpressure(ctx context.Context) (rewrap.Backpressure, error) {
-	if n.peers.anyDiskLow() {
-		return rewrap.Backpressure{ReplicationLag: rewrap.MaxReplicationLag}, nil
-	}
-	pressure, err := n.cluster.Backpressure(ctx)
-	if pressure.ClientLatency > n.config.Rewrap.MaxClientLatency/4 { // early, since one compaction can take longer than many batches
-		n.store.PaceBackgroundWork()
-	}
-	return rewrap.Backpressure(pressure), err
-}
-
-// rewrapReporter implements rewrap.Reporter.
-type rewrapReporter struct {
-	*reconcile.Repairer
-	node *Node
-}
-
-// VerifyFailed tells the leader why this node's unit could not verify a partition.
-func (r rewrapReporter) VerifyFailed(ctx context.Context, failure rewrap.VerifyFailure) error {
-	r.node.log.Warn("cannot verify a partition: the leader will choose another crypto unit, or have the partition rewrapped again",
-		"partition", failure.Partition, "pass", failure.Pass, "reason", failure.Detail)
-	return r.node.reportVerifyFailure(ctx, failure)
 }

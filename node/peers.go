@@ -212,10 +212,10 @@ func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
 // ownSelfCheck describes this node's certificate, its scheduled backups, its next start, and the
 // keys that need attention. It reads no file.
 func (n *Node) ownSelfCheck() client.SelfCheck {
-	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backupReport(), ErasesKeys: new(ErasesKeys())}
-	check.Cleanup, check.KeysSetAside = n.cleanupReport(), int(n.keysSetAside.Load())
-	check.SetAside = cmp.Or(n.setAside.Load(), &client.SetAside{})
-	check.Sealing, check.FIPS = n.sealingReport(), FIPS()
+	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backups.report(), ErasesKeys: new(ErasesKeys())}
+	check.Cleanup, check.KeysSetAside = n.cleaner.report(), int(n.setAside.lacking.Load())
+	check.SetAside = cmp.Or(n.setAside.report.Load(), &client.SetAside{})
+	check.Sealing, check.FIPS = n.resealer.report(), FIPS()
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
 	check.SealingTokenProblem = n.sealingToken.known().Problem
 	check.StartProblem, check.OutOfSync = n.startProblem(), int(n.stuckKeys.Load())

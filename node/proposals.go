@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
@@ -14,6 +15,7 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/beat"
 	"tumbler/internal/format/proposal"
+	"tumbler/node/internal/clock"
 )
 
 // proposalPatience is how long a step may fail before the status says why. A new node needs a
@@ -26,16 +28,24 @@ type attempts struct {
 	first, next time.Time
 }
 
-// followProposals submits the orders of signed proposals and ends proposals, while this node is the
+// proposalDriver carries out the proposals that administrators have signed.
+type proposalDriver struct {
+	replica        *replica
+	clock          *clock.Clock
+	administration *admin.Server
+	beginOwnCall   func(action, name string) *audit.Call
+}
+
+// run submits the orders of signed proposals and ends proposals, while this node is the
 // Raft leader. The state shows which order is next, so a new leader simply goes on.
-func (n *Node) followProposals(ctx context.Context) {
+func (d proposalDriver) run(ctx context.Context) {
 	var tried map[fsm.Digest]attempts
 	for ctx.Err() == nil {
-		_, changed := n.store.Watch()
+		_, changed := d.replica.Watch()
 		before := tried
 		tried = map[fsm.Digest]attempts{}
-		for _, p := range n.proposalsToLead() {
-			tried[p.ID] = n.advanceProposal(ctx, p, before[p.ID])
+		for _, p := range d.proposalsToLead() {
+			tried[p.ID] = d.advanceProposal(ctx, p, before[p.ID])
 		}
 		if len(tried) == 0 { // a rewrap changes the state all the time
 			changed = nil
@@ -49,12 +59,12 @@ func (n *Node) followProposals(ctx context.Context) {
 }
 
 // proposalsToLead returns the open proposals that no longer wait for signatures.
-func (n *Node) proposalsToLead() (due []fsm.ProposalState) {
-	now := n.clock.ReliableNow()
-	if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance || now.IsZero() {
+func (d proposalDriver) proposalsToLead() (due []fsm.ProposalState) {
+	now := d.clock.ReliableNow()
+	if !d.replica.isLeader() || now.IsZero() {
 		return nil
 	}
-	n.replica.holds(func(v *fsm.View) bool {
+	d.replica.holds(func(v *fsm.View) bool {
 		all, _ := v.Proposals(now, false) // the status reports the error
 		for _, p := range all {
 			if p.End != 0 || p.Missing == 0 {
@@ -66,11 +76,11 @@ func (n *Node) proposalsToLead() (due []fsm.ProposalState) {
 	return due
 }
 
-func (n *Node) advanceProposal(ctx context.Context, p fsm.ProposalState, a attempts) attempts {
+func (d proposalDriver) advanceProposal(ctx context.Context, p fsm.ProposalState, a attempts) attempts {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout+requestTimeout)
 	defer cancel()
 	if p.End != 0 {
-		_, _ = n.replica.Propose(ctx, &fsm.EndProposal{ID: p.ID, At: fsm.TimeOf(n.clock.Now()), OnlyIfDue: true}) // the next turn tries again
+		_, _ = d.replica.Propose(ctx, &fsm.EndProposal{ID: p.ID, At: fsm.TimeOf(d.clock.Now()), OnlyIfDue: true}) // the next turn tries again
 	}
 	if p.NextOrder() == nil {
 		return attempts{}
@@ -81,9 +91,9 @@ func (n *Node) advanceProposal(ctx context.Context, p fsm.ProposalState, a attem
 	if time.Now().Before(a.next) {
 		return a
 	}
-	problem := n.awaitedUnit(p.Content.Orders[p.Done].Order)
+	problem := d.awaitedUnit(p.Content.Orders[p.Done].Order)
 	if problem == "" {
-		if err := n.submitNextOrder(ctx, p); err != nil {
+		if err := d.submitNextOrder(ctx, p); err != nil {
 			if known, ok := errors.AsType[*client.Error](err); ok {
 				err = errors.New(known.Message)
 			}
@@ -92,14 +102,14 @@ func (n *Node) advanceProposal(ctx context.Context, p fsm.ProposalState, a attem
 		}
 	}
 	if problem != p.Problem && (problem == "" || time.Since(a.first) > proposalPatience) {
-		_, _ = n.replica.Propose(ctx, &fsm.NoteProposal{ID: p.ID, Problem: problem}) // the next attempt repeats it
+		_, _ = d.replica.Propose(ctx, &fsm.NoteProposal{ID: p.ID, Problem: problem}) // the next attempt repeats it
 	}
 	return a
 }
 
 // awaitedUnit says which new crypto unit is not ready for an order yet, or returns "".
-func (n *Node) awaitedUnit(o *order.Order) (problem string) {
-	n.replica.holds(func(v *fsm.View) bool {
+func (d proposalDriver) awaitedUnit(o *order.Order) (problem string) {
+	d.replica.holds(func(v *fsm.View) bool {
 		for _, named := range o.Subject.Units {
 			if u, known := v.Unit(named.Number); o.Kind == order.Enroll && (!known || !u.UnenrolledBy.IsZero()) {
 				problem = fmt.Sprintf("the new node %d %s (its log says how far it has got)", named.Number, proposal.NotJoined)
@@ -110,14 +120,14 @@ func (n *Node) awaitedUnit(o *order.Order) (problem string) {
 	return problem
 }
 
-func (n *Node) submitNextOrder(ctx context.Context, p fsm.ProposalState) error {
+func (d proposalDriver) submitNextOrder(ctx context.Context, p fsm.ProposalState) error {
 	step := p.Content.Orders[p.Done]
-	call := n.beginOwnCall("proposal.submit-order", "proposal "+proposal.Short(p.ID))
+	call := d.beginOwnCall("proposal.submit-order", "proposal "+proposal.Short(p.ID))
 	call.Detail = fmt.Sprintf("order %d (%v) %v", step.Number, step.Kind, step.Signed.Digest())
 	if err := call.Start(); err != nil {
 		return err
 	}
-	err := failpoint.Step("proposal-order", func() error { return n.administration.SubmitOrder(ctx, p.NextOrder()) })
+	err := failpoint.Step("proposal-order", func() error { return d.administration.SubmitOrder(ctx, p.NextOrder()) })
 	outcome := audit.Done
 	if err != nil {
 		outcome = audit.Failed

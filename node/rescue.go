@@ -28,11 +28,11 @@ import (
 
 // rescue begins a backup from this node's own files. Unless unit is 0, it has the file of that
 // unit, which must be this node's.
-func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
-	if unit != 0 && unit != n.config.Number { // with this error, a client tries its next address
+func (m *backupMaker) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
+	if unit != 0 && unit != m.config.Number { // with this error, a client tries its next address
 		return nil, &client.Error{
 			Code: client.CodeNotReady, Status: http.StatusServiceUnavailable,
-			Message: fmt.Sprintf("a rescue has the crypto unit of the node that makes it, and this is node %d", n.config.Number),
+			Message: fmt.Sprintf("a rescue has the crypto unit of the node that makes it, and this is node %d", m.config.Number),
 			Hint:    fmt.Sprintf("give the --address of node %d, or --rescue without --unit", unit),
 		}
 	}
@@ -43,10 +43,10 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 		}
 	}()
 	claim := func() error {
-		release, err := n.claimSpaceToRewrite(2 * n.config.Disk.reserveBytes())
+		release, err := m.space.claim(2 * m.config.Disk.reserveBytes())
 		if err != nil {
 			return fmt.Errorf("%w: node %d copies its store for a rescue, but %w, or stop the node and give --config",
-				admin.ErrNotReady, n.config.Number, err)
+				admin.ErrNotReady, m.config.Number, err)
 		}
 		releases = append(releases, release)
 		return nil
@@ -54,29 +54,29 @@ func (n *Node) rescue(ctx context.Context, unit uint32) (*admin.Backup, error) {
 	if err := claim(); err != nil { // the store and its cleaned copy share their tables
 		return nil, err
 	}
-	file, status, err := n.unit.SealedFile() // first, so that the log has the cutover to its master key
+	file, status, err := m.unit.SealedFile() // first, so that the log has the cutover to its master key
 	if err != nil {
 		return nil, err
 	}
-	r := rescuer{number: n.config.Number, status: status, now: n.clock.NowOrMachineTime(), source: rescue.Source{
-		RaftDir: n.cluster.Log().Dir, Log: n.cluster.Log(),
-		CopyStore:     n.copyStore,
+	r := rescuer{number: m.config.Number, status: status, now: m.clock.NowOrMachineTime(), source: rescue.Source{
+		RaftDir: m.cluster.Log().Dir, Log: m.cluster.Log(),
+		CopyStore:     m.copyStore,
 		BeforeSalvage: func() error { return cmp.Or(claim(), claim()) }, // a copy, and its compactions
 	}}
 	if unit != 0 {
 		r.unit = describeUnitFile(file, status)
 	}
 	// A start removes directories with this prefix, and a clean-up waits until they are gone.
-	b, err := r.begin(ctx, filepath.Join(n.config.DataDir, "state", "checkpoint-rescue-"+rand.Text()))
+	b, err := r.begin(ctx, filepath.Join(m.config.DataDir, "state", "checkpoint-rescue-"+rand.Text()))
 	if err == nil {
-		b.SealingProblem = n.sealingProblem(ctx, unit)
+		b.SealingProblem = sealingProblem(ctx, m.cluster, unit)
 	}
 	return b, err
 }
 
 // copyStore implements rescue.Source.CopyStore.
-func (n *Node) copyStore(dir string) error {
-	err := errors.Join(n.store.Flush(), n.store.Checkpoint(dir))
+func (m *backupMaker) copyStore(dir string) error {
+	err := errors.Join(m.store.Flush(), m.store.Checkpoint(dir))
 	if salvage.IsLostFile(err) {
 		return fmt.Errorf("stop the node and give --config, to save its intact records: %w", err)
 	}

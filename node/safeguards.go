@@ -8,7 +8,6 @@ import (
 	"net/url"
 	"regexp"
 	"strings"
-	"syscall"
 	"time"
 
 	"tumbler/api/client"
@@ -91,7 +90,7 @@ const (
 
 // setupReport describes this node's settings and their receivers.
 func (n *Node) setupReport(view *fsm.View) *client.NodeSetup {
-	out := &client.NodeSetup{Settings: n.settings, OneDisk: n.hasOneDisk.Load()}
+	out := &client.NodeSetup{Settings: n.settings, OneDisk: n.backups.hasOneDisk.Load()}
 	for _, s := range n.auditSinks.Status() {
 		if s.Failing > maxSinkFailing || s.Lag > maxSinkLag {
 			out.Stuck = append(out.Stuck, safeguard.AuditSink+":"+s.Name)
@@ -106,19 +105,10 @@ func (n *Node) setupReport(view *fsm.View) *client.NodeSetup {
 	return out
 }
 
-// watchBackupDisk keeps Node.hasOneDisk up to date. Nobody waits for it, since a disk can hang.
-func (n *Node) watchBackupDisk(ctx context.Context) {
-	for ok := n.config.Sealing.Type == SealingKeyFile; ok; ok = sleep(ctx, beat.Until(recountInterval)) {
-		var backups, key syscall.Stat_t
-		err := cmp.Or(syscall.Stat(n.config.Backup.To, &backups), syscall.Stat(n.config.Sealing.KeyFile, &key))
-		n.hasOneDisk.Store(err == nil && backups.Dev == key.Dev)
-	}
-}
-
 // recordSettings brings the settings of all members into the state, while this node is the leader.
 func (n *Node) recordSettings(ctx context.Context) {
 	for sleep(ctx, beat.Until(peerInterval)) {
-		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
+		if !n.replica.isLeader() {
 			continue
 		}
 		err := n.recordSettingsOf(ctx, n.config.Number, n.settings)

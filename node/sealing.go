@@ -8,13 +8,16 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/api/rest"
+	"tumbler/cryptounit"
 	"tumbler/internal/textfile"
 	"tumbler/node/internal/sealing"
+	"tumbler/reconcile"
 )
 
 // Sealer implements cryptounit.Sealer. A crypto unit encrypts its file unit.sealed with a random
@@ -145,7 +148,7 @@ func (c Config) newSealer(wait func(problem error) error) (*sealing.Sealer, erro
 func (n *Node) waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
 	var logged time.Time
 	return func(problem error) error {
-		n.notifySystemd("", "waiting for the transit engine: "+problem.Error())
+		n.systemd.notify("", "waiting for the transit engine: "+problem.Error())
 		if time.Since(logged) > time.Minute {
 			logged = time.Now()
 			log.Warn("waiting for the transit engine, without which the crypto unit's file cannot be decrypted", "error", problem)
@@ -194,64 +197,98 @@ func openSealingKey(path string) (*sealing.Sealer, error) {
 	return sealing.FromKeyFile(path)
 }
 
+// resealer encrypts the crypto unit's file again when its sealing key changes.
+type resealer struct {
+	config          *Config
+	log             hclog.Logger
+	unit            *cryptounit.Unit
+	sealer          *sealing.Sealer
+	submitter       *reconcile.StatementSubmitter
+	handleUnitError func(error)
+
+	isSealedAsConfigured atomic.Bool   // false until a start has sealed the unit's file again, if it must
+	sealedSince          atomic.Uint64 // see schedule.Judge.Present
+}
+
+// start warns of doubtful settings, and seals the file as the configuration says.
+func (r *resealer) start() {
+	if r.sealer.Expired() != nil {
+		r.log.Warn("the transit key has expired, so the crypto unit's file keeps its sealing key, and no new node can start", "error", r.sealer.Expired())
+	}
+	if r.config.Sealing.Transit != nil && r.config.Sealing.Type == SealingKeyFile {
+		r.log.Warn("sealing.key_file seals this node, and sealing.transit only decrypts: to seal with it, set sealing.type to transit")
+	}
+	if s := r.config.Sealing; !s.isHardware() && (s.PKCS11 != nil || s.TPMDevice != "") {
+		r.log.Warn("the TPM or token of this node only decrypts: to seal with it, set sealing.type to tpm or pkcs11")
+	}
+	switch {
+	case !r.sealer.NeedsReseal():
+		r.isSealedAsConfigured.Store(true)
+	case r.config.Sealing.hasOnlyFiles(): // the key was replaced while the node was down
+		r.reloadSealingKeys()
+	default:
+		r.resealAfterStart()
+	}
+}
+
 // resealAfterStart encrypts the unit's file as sealing.type says. With a transit engine, that is
 // the newest version of its key.
-func (n *Node) resealAfterStart() {
-	isSameKey := n.sealer.KeepsItsWays()
-	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
-		n.handleUnitError(err)
-		n.log.Error("cannot encrypt the crypto unit's file again: keep the previous sealing key", "error", err)
+func (r *resealer) resealAfterStart() {
+	isSameKey := r.sealer.KeepsItsWays()
+	if err := r.submitter.WithSigningLock(r.unit.Reseal); err != nil {
+		r.handleUnitError(err)
+		r.log.Error("cannot encrypt the crypto unit's file again: keep the previous sealing key", "error", err)
 		return
 	}
-	n.isSealedAsConfigured.Store(true)
-	if isSameKey && n.config.Sealing.isHardware() {
-		n.log.Info("the crypto unit's file has a new sealing key from its device")
+	r.isSealedAsConfigured.Store(true)
+	if isSameKey && r.config.Sealing.isHardware() {
+		r.log.Info("the crypto unit's file has a new sealing key from its device")
 		return
 	}
 	if isSameKey {
-		n.log.Info("the crypto unit's file is sealed with the newest version of the transit key")
+		r.log.Info("the crypto unit's file is sealed with the newest version of the transit key")
 		return
 	}
-	n.sealedSince.Store(n.unit.Status().Generation)
-	n.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",
-		"type", n.config.Sealing.Type, "spare_key", n.sealer.Spare.ID())
+	r.sealedSince.Store(r.unit.Status().Generation)
+	r.log.Info("the crypto unit's file is encrypted again, and needs only the key of this sealing.type: keep the previous key for the backups that need it",
+		"type", r.config.Sealing.Type, "spare_key", r.sealer.Spare.ID())
 }
 
 // reloadSealingKeys encrypts the unit's file with the first key in the changed sealing.key_file, or
 // logs why it cannot.
-func (n *Node) reloadSealingKeys() {
-	path := n.config.Sealing.KeyFile
+func (r *resealer) reloadSealingKeys() {
+	path := r.config.Sealing.KeyFile
 	var err error
 	if problem := checkFile(path, true, "the previous keys are still used"); problem != "" {
 		err = errors.New(problem)
 	} else {
-		err = n.resealUnit()
+		err = r.resealUnit()
 	}
 	if err != nil {
-		n.log.Error("cannot use the changed sealing keys, still using the previous ones", "file", path, "error", err)
+		r.log.Error("cannot use the changed sealing keys, still using the previous ones", "file", path, "error", err)
 		return
 	}
-	if n.isSealedAsConfigured.Store(true); n.sealer.NeedsReseal() { // that is about the replaced file
-		n.sealedSince.Store(n.unit.Status().Generation)
+	if r.isSealedAsConfigured.Store(true); r.sealer.NeedsReseal() { // that is about the replaced file
+		r.sealedSince.Store(r.unit.Status().Generation)
 	}
-	n.log.Info("the crypto unit's file is encrypted with the first key of sealing.key_file: you can remove the other keys from it, "+
+	r.log.Info("the crypto unit's file is encrypted with the first key of sealing.key_file: you can remove the other keys from it, "+
 		"but keep a copy for the backups that need them", "file", path)
 }
 
 // resealUnit encrypts the unit's file with the first sealing key. One of the keys must already
 // decrypt the file, so that the node can start again after a crash at any moment.
-func (n *Node) resealUnit() error {
-	next, err := sealing.FromKeyFile(n.config.Sealing.KeyFile)
+func (r *resealer) resealUnit() error {
+	next, err := sealing.FromKeyFile(r.config.Sealing.KeyFile)
 	if err == nil {
 		err = next.CheckKeyFile()
 	}
 	if err != nil {
 		return err
 	}
-	undo := n.sealer.ReplaceKeys(next)
-	if err := n.submitter.WithSigningLock(n.unit.Reseal); err != nil {
+	undo := r.sealer.ReplaceKeys(next)
+	if err := r.submitter.WithSigningLock(r.unit.Reseal); err != nil {
 		undo()
-		n.handleUnitError(err)
+		r.handleUnitError(err)
 		return fmt.Errorf("keep the previous key on a second line until the node logs that the file is encrypted with the new one: %w", err)
 	}
 	return nil

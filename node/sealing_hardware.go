@@ -168,13 +168,13 @@ func (n *Node) newBackupOpener(c Config) (*sealing.Sealer, error) {
 	return s, err
 }
 
-// sealingReport describes the unit's file. It is zero until the file is sealed as configured.
-func (n *Node) sealingReport() client.NodeSealing {
-	if !n.isSealedAsConfigured.Load() {
+// report describes the unit's file. It is zero until the file is sealed as configured.
+func (r *resealer) report() client.NodeSealing {
+	if !r.isSealedAsConfigured.Load() {
 		return client.NodeSealing{}
 	}
-	s := n.config.Sealing
+	s := r.config.Sealing
 	return client.NodeSealing{
-		Type: s.Type, SpareKey: n.sealer.Spare.ID(), NeedlessKeyFile: s.isHardware() && s.KeyFile != "", HasSpareSecret: n.sealer.HasSpareSecret(),
+		Type: s.Type, SpareKey: r.sealer.Spare.ID(), NeedlessKeyFile: s.isHardware() && s.KeyFile != "", HasSpareSecret: r.sealer.HasSpareSecret(),
 	}
 }

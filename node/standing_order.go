@@ -7,25 +7,44 @@ import (
 	"slices"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
+	"tumbler/api/client"
 	"tumbler/audit"
+	"tumbler/cluster"
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
 	"tumbler/internal/operation/standing"
+	"tumbler/node/internal/clock"
 	"tumbler/quiet"
 )
 
-// followStandingOrder starts and cancels the rotations of the standing order, while this node is
+// standingOrderDriver carries out the standing order.
+type standingOrderDriver struct {
+	log          hclog.Logger
+	cluster      *cluster.Cluster
+	replica      *replica
+	clock        *clock.Clock
+	beginOwnCall func(action, name string) *audit.Call
+
+	members         func() []client.Member
+	keptBackups     func(context.Context) client.KeptBackups
+	refresh         func(ctx context.Context, units []uint32) (lowDisk []uint32, err error)
+	prepareRotation func(context.Context) error
+}
+
+// run starts and cancels the rotations of the standing order, while this node is
 // the Raft leader.
-func (n *Node) followStandingOrder(ctx context.Context) {
-	log := quiet.New(n.log.Named("standing-order"), quiet.Retries)
+func (d standingOrderDriver) run(ctx context.Context) {
+	log := quiet.New(d.log.Named("standing-order"), quiet.Retries)
 	var scheduler standing.Scheduler
 	for pause := time.Second; sleep(ctx, pause-time.Second+beat.Until(time.Second)); {
 		var err error
-		if leader, _ := n.cluster.Leader(); leader != n.config.Number || n.config.Maintenance {
+		if !d.replica.isLeader() {
 			scheduler = standing.Scheduler{}
 		} else {
-			err = n.takeStandingStep(ctx, &scheduler)
+			err = d.takeStandingStep(ctx, &scheduler)
 		}
 		if waits, ok := errors.AsType[*postponedError](err); ok {
 			if waits.needsPerson {
@@ -42,16 +61,16 @@ func (n *Node) followStandingOrder(ctx context.Context) {
 	}
 }
 
-func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Scheduler) error {
-	now := n.clock.ReliableNow()
+func (d standingOrderDriver) takeStandingStep(ctx context.Context, scheduler *standing.Scheduler) error {
+	now := d.clock.ReliableNow()
 	if now.IsZero() {
 		return nil
 	}
 	alive := map[uint32]bool{}
-	for _, m := range n.cluster.Members() {
+	for _, m := range d.cluster.Members() {
 		alive[m.Number] = m.Alive
 	}
-	view, err := n.store.View()
+	view, err := d.replica.LocalView()
 	if err != nil {
 		return err
 	}
@@ -69,23 +88,23 @@ func (n *Node) takeStandingStep(ctx context.Context, scheduler *standing.Schedul
 		action = "standing-order.cancel-rotation"
 	case *fsm.StartStandingRotation:
 		action = "standing-order.start-rotation"
-		if err := n.checkNotPostponed(); err != nil {
+		if err := d.checkNotPostponed(); err != nil {
 			return err
 		}
-		if err := n.prepareStandingRotation(ctx, units); err != nil {
+		if err := d.prepareStandingRotation(ctx, units); err != nil {
 			return err
 		}
-		n.logPrunedKeys(ctx, pruned)
-		if err := n.checkNotPostponed(); err != nil { // by now a new standing order may keep fewer keys
+		d.logPrunedKeys(ctx, pruned)
+		if err := d.checkNotPostponed(); err != nil { // by now a new standing order may keep fewer keys
 			return err
 		}
 	}
-	call := n.beginOwnCall(action, fmt.Sprintf("standing order %d", number))
+	call := d.beginOwnCall(action, fmt.Sprintf("standing order %d", number))
 	if err := call.Start(); err != nil {
 		return err
 	}
 	err = failpoint.Step("standing-order", func() error {
-		_, err := n.replica.Propose(ctx, command)
+		_, err := d.replica.Propose(ctx, command)
 		return err
 	})
 	outcome := audit.Done
@@ -108,9 +127,9 @@ func (e *postponedError) Error() string { return e.why }
 
 // checkNotPostponed returns a *postponedError if the next rotation may destroy the master key of
 // keys that a member has set aside.
-func (n *Node) checkNotPostponed() error {
-	members := adminCluster{n.cluster, n}.Members()
-	view, err := n.store.View()
+func (d standingOrderDriver) checkNotPostponed() error {
+	members := d.members()
+	view, err := d.replica.LocalView()
 	if err != nil {
 		return err
 	}
@@ -122,22 +141,21 @@ func (n *Node) checkNotPostponed() error {
 }
 
 // prepareStandingRotation does what package admin does before it submits a signed rotation.
-func (n *Node) prepareStandingRotation(ctx context.Context, units []fsm.Unit) error {
+func (d standingOrderDriver) prepareStandingRotation(ctx context.Context, units []fsm.Unit) error {
 	var enrolled []uint32
 	for _, u := range units {
 		if u.IsEnrolled() {
 			enrolled = append(enrolled, u.Number)
 		}
 	}
-	backend := adminBackend{n}
-	lowDisk, err := backend.Refresh(ctx, enrolled)
+	lowDisk, err := d.refresh(ctx, enrolled)
 	if err != nil {
 		return fmt.Errorf("getting new reports from the crypto units: %w", err)
 	}
 	if len(lowDisk) > 0 {
 		return fmt.Errorf("%w: nodes %v", fsm.ErrDiskSpace, lowDisk)
 	}
-	return backend.PrepareRotation(ctx)
+	return d.prepareRotation(ctx)
 }
 
 // prunedKeysTimeout is how long a slow disk or bucket can delay a rotation in logPrunedKeys.
@@ -145,13 +163,13 @@ const prunedKeysTimeout = 5 * time.Second
 
 // logPrunedKeys logs the retired keys that the next rotation of the standing order destroys, with
 // the backups that need them. No person runs a command at that time.
-func (n *Node) logPrunedKeys(ctx context.Context, pruned []fsm.RetiredKey) {
+func (d standingOrderDriver) logPrunedKeys(ctx context.Context, pruned []fsm.RetiredKey) {
 	if len(pruned) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, prunedKeysTimeout)
 	defer cancel()
-	kept := n.keptBackups(ctx)
+	kept := d.keptBackups(ctx)
 	for _, k := range pruned {
 		var files []string
 		for _, b := range kept.Backups {
@@ -159,7 +177,7 @@ func (n *Node) logPrunedKeys(ctx context.Context, pruned []fsm.RetiredKey) {
 				files = append(files, fmt.Sprintf("node %d: %s", b.Node, b.Location))
 			}
 		}
-		n.log.Info("the next rotation destroys a retired master key: these backups need it, and so "+
+		d.log.Info("the next rotation destroys a retired master key: these backups need it, and so "+
 			"may copies that Tumbler does not know",
 			"pattern", k.Pattern.String(), "needed_by", files, "not_listed", kept.Problems)
 	}

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/internal/beat"
@@ -183,9 +185,9 @@ func (c Config) checkUnitFile(sealer *sealing.Sealer, unit *cryptounit.Unit) err
 	}, unit.Status().Generation)
 }
 
-// watchStart checks in each interval that the node could start again, and logs what changes.
-func (n *Node) watchStart(ctx context.Context) {
-	s, logged := n.startCheck, ""
+// run checks in each interval that the node could start again, and logs what changes.
+func (s *startCheck) run(ctx context.Context, log hclog.Logger) {
+	logged := ""
 	for {
 		select {
 		case <-ctx.Done():
@@ -200,9 +202,9 @@ func (n *Node) watchStart(ctx context.Context) {
 		switch problem := s.problem(); {
 		case problem == logged:
 		case problem == "":
-			n.log.Info("the node could start again now")
+			log.Info("the node could start again now")
 		case logged == "":
-			n.log.Error("the node could not start again: correct that before it stops", "error", problem)
+			log.Error("the node could not start again: correct that before it stops", "error", problem)
 		}
 		logged = s.problem()
 	}
@@ -261,13 +263,13 @@ func (n *Node) checkSealingKey() error {
 
 // sealingProblem returns why the file of a unit, and so a backup with it, may never open. It
 // returns "" for the unit 0, and for a node whose release does not know the call.
-func (n *Node) sealingProblem(ctx context.Context, unit uint32) string {
+func sealingProblem(ctx context.Context, c *cluster.Cluster, unit uint32) string {
 	if unit == 0 {
 		return ""
 	}
 	ctx, cancel := context.WithTimeout(ctx, sealingCheckTimeout)
 	defer cancel()
-	problem, err := n.cluster.Call(ctx, unit, callSealingCheck, nil)
+	problem, err := c.Call(ctx, unit, callSealingCheck, nil)
 	if err != nil && !errors.Is(err, cluster.ErrUnknownMethod) {
 		return fmt.Sprintf("node %d did not check its sealing key: %s", unit, firstLine(err))
 	}

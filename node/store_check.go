@@ -5,8 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
+	"tumbler/cluster"
 	"tumbler/fsm"
 	"tumbler/internal/beat"
 	"tumbler/internal/format/salvage"
@@ -18,41 +22,53 @@ const (
 	storeCheckRate     = 16 << 20        // bytes per second
 )
 
-// watchStore regularly reads all tables of the store, so that the node finds damage while other
+// storeCheck looks for damage in the files of the store.
+type storeCheck struct {
+	number  uint32
+	log     hclog.Logger
+	store   *fsm.Store
+	cluster *cluster.Cluster
+	peers   *peerMonitor
+	fail    func(error)
+
+	damage atomic.Pointer[string] // what run has found
+}
+
+// run regularly reads all tables of the store, so that the node finds damage while other
 // copies exist. Then it stops the node, but not while the cluster needs it: the checksums keep
 // damaged data from callers, so the intact keys can still be used.
-func (n *Node) watchStore(ctx context.Context) {
+func (s *storeCheck) run(ctx context.Context) {
 	var err error
 	for pause := storeCheckDelay; !errors.Is(err, salvage.ErrDamaged); pause = storeCheckInterval {
 		if err != nil && ctx.Err() == nil {
-			n.log.Warn("cannot check the files of the store, will try again", "error", err)
+			s.log.Warn("cannot check the files of the store, will try again", "error", err)
 		}
 		if !sleep(ctx, pause) {
 			return
 		}
-		err = n.checkStore(ctx)
+		err = s.checkTables(ctx)
 	}
-	n.storeDamage.Store(new(firstLine(err)))
-	n.log.Error("the store is damaged, so the node stops as soon as the other nodes can serve without it. "+
+	s.damage.Store(new(firstLine(err)))
+	s.log.Error("the store is damaged, so the node stops as soon as the other nodes can serve without it. "+
 		"If they are lost, run `tumbler cluster backup save --rescue` now", "error", err)
 	// Another node may have found damage at the same time, so wait for its next report.
 	for pause := 3 * peerInterval; sleep(ctx, pause); pause = beat.Until(recountInterval) {
-		if n.othersCanServe() {
-			n.fail(err)
+		if s.othersCanServe() {
+			s.fail(err)
 			return
 		}
 	}
 }
 
-func (n *Node) checkStore(ctx context.Context) error {
-	paths, err := n.store.TableFiles()
+func (s *storeCheck) checkTables(ctx context.Context) error {
+	paths, err := s.store.TableFiles()
 	for _, path := range paths {
 		size, err := salvage.CheckTable(path)
 		if err != nil && sleep(ctx, time.Second) { // a disk can fail to read once
 			size, err = salvage.CheckTable(path)
 		}
 		if err != nil {
-			if now, _ := n.store.TableFiles(); slices.Contains(now, path) { // otherwise a compaction has replaced it
+			if now, _ := s.store.TableFiles(); slices.Contains(now, path) { // otherwise a compaction has replaced it
 				return err
 			}
 		}
@@ -65,16 +81,16 @@ func (n *Node) checkStore(ctx context.Context) error {
 
 // othersCanServe reports whether the other members that are ready, and could start again, are a
 // majority with an operational crypto unit.
-func (n *Node) othersCanServe() bool {
-	view, err := n.store.View()
+func (s *storeCheck) othersCanServe() bool {
+	view, err := s.store.View()
 	if err != nil {
 		return false
 	}
 	defer view.Close()
-	reports, voters := voterReports(n.cluster.Members(), n.peers.allReports())
+	reports, voters := voterReports(s.cluster.Members(), s.peers.allReports())
 	sound, servesKeys := 0, false
 	for _, r := range reports {
-		if r.Number != n.config.Number && r.NotReady == "" && r.SelfCheck.StartProblem == "" {
+		if r.Number != s.number && r.NotReady == "" && r.SelfCheck.StartProblem == "" {
 			unit, _ := view.Unit(r.Number)
 			sound++
 			servesKeys = servesKeys || unit.IsEnrolled() && unit.Role == fsm.RoleOperational && unit.FencedBy == fsm.Digest{}
@@ -85,7 +101,7 @@ func (n *Node) othersCanServe() bool {
 
 // startProblem returns why the node could not start again, or "".
 func (n *Node) startProblem() string {
-	if damage := n.storeDamage.Load(); damage != nil {
+	if damage := n.storeCheck.damage.Load(); damage != nil {
 		return *damage
 	}
 	return n.startCheck.problem()

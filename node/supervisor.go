@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
 	"tumbler/cluster/storage"
@@ -27,18 +28,26 @@ import (
 // statusInterval is how often a node checks whether systemd must show another status for it.
 const statusInterval = time.Second
 
-// reportToSystemd tells systemd that the node has started, and keeps its line in `systemctl status`
+// systemdReporter tells systemd how the node is doing.
+type systemdReporter struct {
+	log hclog.Logger
+
+	mu         sync.Mutex
+	isStopping bool
+}
+
+// run tells systemd that the node has started, and keeps its line in `systemctl status`
 // up to date (sd_notify(3)). Without systemd it returns at once.
 //
 // A node has started when its ports are open. It must not wait until it is ready: that takes other
 // nodes, and an operator may start them one after the other.
-func (n *Node) reportToSystemd(ctx context.Context) {
+func (s *systemdReporter) run(ctx context.Context, notReadyReason func() string) {
 	for state, shown := daemon.SdNotifyReady, ""; ; state = "" {
 		status := "ready"
-		if reason := n.notReadyReason(); reason != "" {
+		if reason := notReadyReason(); reason != "" {
 			status = "not ready: " + reason
 		}
-		if status != shown && !n.notifySystemd(state, status) {
+		if status != shown && !s.notify(state, status) {
 			return
 		}
 		shown = status
@@ -50,37 +59,31 @@ func (n *Node) reportToSystemd(ctx context.Context) {
 	}
 }
 
-// reportStopToSystemd tells systemd that the node stops, and why. reason is nil if the node was
+// reportStop tells systemd that the node stops, and why. reason is nil if the node was
 // asked to stop.
-func (n *Node) reportStopToSystemd(reason error) {
-	n.notifySystemd(daemon.SdNotifyStopping, "stopped: "+cmp.Or(reason, errors.New("the node was asked to stop")).Error())
+func (s *systemdReporter) reportStop(reason error) {
+	s.notify(daemon.SdNotifyStopping, "stopped: "+cmp.Or(reason, errors.New("the node was asked to stop")).Error())
 }
 
 // maxStatusSize is the size in bytes of the longest status. systemd ignores a message with more
 // than 4,096 bytes.
 const maxStatusSize = 2000
 
-// systemdState is what a node has told systemd.
-type systemdState struct {
-	mu         sync.Mutex
-	isStopping bool
-}
-
-// notifySystemd sends a state, which may be "", and a status for people. It reports whether systemd
+// notify sends a state, which may be "", and a status for people. It reports whether systemd
 // wants further ones. After the state SdNotifyStopping it sends nothing: systemd keeps the last
 // status, and that must say why the node has stopped.
-func (n *Node) notifySystemd(state, status string) bool {
-	n.systemd.mu.Lock()
-	defer n.systemd.mu.Unlock()
-	if n.systemd.isStopping {
+func (s *systemdReporter) notify(state, status string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.isStopping {
 		return false
 	}
-	n.systemd.isStopping = state == daemon.SdNotifyStopping
+	s.isStopping = state == daemon.SdNotifyStopping
 	// The status may quote another node, and a second line would be another command for systemd.
 	status = strings.NewReplacer("\n", " ", "\r", " ", "\x00", " ").Replace(status[:min(len(status), maxStatusSize)])
 	sent, err := daemon.SdNotify(false, "STATUS="+strings.ToValidUTF8(status, "")+"\n"+state)
 	if err != nil {
-		n.log.Warn("cannot send the node's status to systemd", "error", err)
+		s.log.Warn("cannot send the node's status to systemd", "error", err)
 	}
 	return sent || err != nil
 }

@@ -19,10 +19,10 @@ func TestNoStatusReplacesTheReasonForAStop(t *testing.T) {
 	defer systemd.Close()
 	t.Setenv("NOTIFY_SOCKET", path)
 
-	n := new(Node)
-	n.notifySystemd(daemon.SdNotifyReady, "ready")
-	n.reportStopToSystemd(errors.New("it was removed"))
-	n.notifySystemd("", "not ready")
+	s := new(systemdReporter)
+	s.notify(daemon.SdNotifyReady, "ready")
+	s.reportStop(errors.New("it was removed"))
+	s.notify("", "not ready")
 	if _, err := daemon.SdNotify(false, "the end"); err != nil {
 		t.Fatal(err)
 	}

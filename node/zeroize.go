@@ -26,7 +26,7 @@ func (n adminBackend) Zeroize(ctx context.Context, number uint32, approval []byt
 	if err != nil {
 		return nil, err
 	}
-	return n.callUnit(ctx, number, callZeroize, body)
+	return callUnit(ctx, n.cluster, number, callZeroize, body)
 }
 
 // handleZeroize erases this node's unit, which gets a new identity, and returns its new report. If
