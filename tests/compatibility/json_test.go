@@ -181,6 +181,7 @@ func watchJSON(s *dryrun.Source, except []string, onCall func(string, []dryrun.V
 var core = []string{
 	"api/client", "audit", "backup", "certificate", "cluster", "cryptoki", "cryptounit", "durable", "ep11", "fsm",
 	"internal/remote/kmsclient", "keystore", "kms", "label", "orchestrator", "overload", "quiet", "reconcile", "rewrap", "strictjson",
+	"internal/service/core", "internal/service/migration", "internal/service/transit",
 }
 
 // handwrittenKey matches a key in a piece of JSON that code writes as text.

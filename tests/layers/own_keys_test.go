@@ -13,11 +13,12 @@ import (
 // TestTheManualSaysWhatARotationDoesToEachOwnKey compares the table in security.md with the names
 // of the system internal keys that the code makes.
 func TestTheManualSaysWhatARotationDoesToEachOwnKey(t *testing.T) {
+	makesKey := regexp.MustCompile(`(?i)\.(newOwnedKey|newNamedKEK)$`)
 	var made, listed []string
 	for _, f := range sources(t) {
 		ast.Inspect(f.syntax, func(n ast.Node) bool {
 			var name ast.Expr
-			if c, ok := n.(*ast.CallExpr); ok && strings.HasSuffix(strings.ToLower(types.ExprString(c.Fun)), ".newownedkey") {
+			if c, ok := n.(*ast.CallExpr); ok && makesKey.MatchString(types.ExprString(c.Fun)) {
 				name = c.Args[1]
 			} else if v, ok := n.(*ast.ValueSpec); ok && types.ExprString(v.Type) == "systemKey" {
 				name = v.Values[0]

@@ -7,6 +7,7 @@ import (
 
 	"tumbler/audit"
 	"tumbler/ep11"
+	"tumbler/internal/service/core"
 	"tumbler/internal/service/kmip"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -16,6 +17,8 @@ import (
 // errorTable has the HTTP status of every error, and what a client can do about it. If several
 // entries match an error, the first one counts. IBM's client repeats a request for minutes if the
 // status is 500 or more. So most errors that do not end by themselves have a lower status.
+//
+// An error from core.DeclareError needs no entry.
 var errorTable = []struct {
 	err    *kms.Error
 	status int
@@ -76,8 +79,6 @@ var errorTable = []struct {
 	{kms.ErrDeletionPrevented, http.StatusConflict, "delete that registration first"},
 	{kms.ErrRotationInProgress, http.StatusConflict, "create, import and rotate keys after the rotation"},
 
-	{kms.ErrOldServiceAway, http.StatusServiceUnavailable, "nothing was done; retry later"},
-	{kms.ErrOldServiceRefused, http.StatusConflict, "the root key must be enabled there, and the API key of `tumbler migrate bridge on` must have the role Reader for it"},
 	{kms.ErrBridgeLimit, http.StatusConflict, "a Manager can raise it with `tumbler migrate bridge limit`"},
 
 	{orchestrator.ErrNotFound, http.StatusNotFound, ""},
@@ -167,6 +168,9 @@ func Explain(err error) (e Rejection, cause error) {
 			continue
 		}
 		return Rejection{known.Code, entry.status, known.Detail, entry.advice}, known.Cause
+	}
+	if answer, ok := core.AnswerTo(known.Code); ok {
+		return Rejection{known.Code, answer.Status, known.Detail, answer.Advice}, known.Cause
 	}
 	return Rejection{known.Code, http.StatusInternalServerError, known.Detail, ""}, known.Cause
 }

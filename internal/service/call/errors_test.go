@@ -21,6 +21,7 @@ func TestErrorAdvice(t *testing.T) {
 		{kms.ErrUnavailable.WithDetail("this node is stopping"), 503, "this node is stopping: nothing was done; retry"},
 		{kms.ErrNoLeader.WithCause(io.EOF), 503, "the cluster has no leader: nothing was done; start the nodes that are down"},
 		{kms.ErrNoMasterKey, 409, "the instance has no master key yet: run `tumbler tke auto-init`"},
+		{kms.ErrOldServiceAway.WithDetail("no answer"), 503, "no answer: nothing was done; retry later"}, // a declared one
 		{io.EOF, 500, "unexpected error; this node's log has the details"},
 	} {
 		if got, _ := Explain(test.err); got.Status != test.status || !strings.HasPrefix(got.Message(), test.says) ||
