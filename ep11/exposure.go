@@ -10,7 +10,7 @@ import (
 // stampOfPIN returns the fsm.Lockout.Stamp for a PIN that is about to be set. The present PIN is
 // not renewed by setting it again.
 func (c *call) stampOfPIN(t *token, user ck.User, text []byte) (fsm.ID, error) {
-	present := t.body.PINs[user]
+	present := t.Content.PINs[user]
 	lockout, err := c.View().Lockout()
 	if err != nil || lockout.Index == 0 || !present.status().IsSet {
 		return lockout.Stamp, err
@@ -24,10 +24,9 @@ func (c *call) stampOfPIN(t *token, user ck.User, text []byte) (fsm.ID, error) {
 
 // ExposedPINs returns the users of a token whose PINs are older than the lockout.
 func ExposedPINs(r fsm.VaultRecord, lockout fsm.Lockout) (users []ck.User) {
-	t := token{VaultRecord: r}
-	isMalformed := t.decode() != nil
-	for user, p := range t.body.PINs {
-		if isMalformed || p.status().IsSet && lockout.ExposesStamped(p.Stamp) {
+	body, err := tokenKind.Peek(r)
+	for user, p := range body.PINs {
+		if err != nil || p.status().IsSet && lockout.ExposesStamped(p.Stamp) {
 			users = append(users, ck.User(user))
 		}
 	}
@@ -36,7 +35,6 @@ func ExposedPINs(r fsm.VaultRecord, lockout fsm.Lockout) (users []ck.User) {
 
 // ExposedObject returns an object, and whether it or its original is older than the lockout.
 func ExposedObject(r fsm.VaultRecord, lockout fsm.Lockout) (Object, bool) {
-	o := object{VaultRecord: r}
-	isMalformed := o.decode() != nil
-	return objectOf(&o), isMalformed || lockout.ExposesStamped(o.body.Stamp)
+	body, err := objectKind.Peek(r)
+	return objectOf(&object{VaultRecord: r, Content: body}), err != nil || lockout.ExposesStamped(body.Stamp)
 }

@@ -67,9 +67,9 @@ func (s session) earlierKeys(n NewKeys) (CreatedKeys, error) {
 	if err != nil {
 		return CreatedKeys{}, err
 	}
-	created := CreatedKeys{Ciphertext: last.body.Ciphertext}
+	created := CreatedKeys{Ciphertext: last.Content.Ciphertext}
 	for _, wanted := range n.Objects {
-		o := &object{body: objectBody{Attributes: last.body.PublicKey}}
+		o := &object{Content: objectBody{Attributes: last.Content.PublicKey}}
 		if wanted.ID != (fsm.ID{}) {
 			if o, err = s.visible(wanted.ID); err != nil {
 				return CreatedKeys{}, err
@@ -101,8 +101,8 @@ func (s session) createKeys(n NewKeys) (created CreatedKeys, _ error) {
 	for i, wanted := range n.Objects {
 		o := new(object)
 		if wanted.ID == (fsm.ID{}) {
-			o.body.Attributes, err = ck.NewObject(wanted.Attributes, keys[i].Attributes)
-			body.PublicKey, created.PublicBlob = o.body.Attributes, keys[i].Blob
+			o.Content.Attributes, err = ck.NewObject(wanted.Attributes, keys[i].Attributes)
+			body.PublicKey, created.PublicBlob = o.Content.Attributes, keys[i].Blob
 		} else {
 			o, err = s.newObject(NewObject{ID: wanted.ID, Attributes: wanted.Attributes, made: &keys[i]}, body, nil, change)
 		}

@@ -32,7 +32,7 @@ type objectCount struct {
 // at most maxNewObjects, so it counts only if the entries since the last count could have filled
 // the token.
 func (s session) checkRoom(more int) error {
-	key, index, limit := countedToken{s.token.ID, s.token.body.Created.At}, s.View().VisibleIndex(), objectLimit(s.token.Name)
+	key, index, limit := countedToken{s.token.ID, s.token.Content.Created.At}, s.View().VisibleIndex(), objectLimit(s.token.Name)
 	last, isKnown := objectCounts.Get(key)
 	if isKnown && index >= last.index && uint64(last.objects+more)+maxNewObjects*(index-last.index) <= uint64(limit) {
 		return nil

@@ -10,6 +10,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -32,7 +33,9 @@ type objectBody struct {
 	PublicKey  ck.Template `cbor:"5,keyasint,omitempty"`
 }
 
-type object = record[objectBody]
+type object = record.Record[objectBody]
+
+var objectKind = record.Kind[objectBody]{Number: fsm.KindObject}
 
 // Object is a key, a certificate or data in a token.
 type Object struct {
@@ -41,7 +44,9 @@ type Object struct {
 	Attributes ck.Template // without secret values
 }
 
-func objectOf(o *object) Object { return Object{o.ID, o.body.Created.At.Time(), o.body.Attributes} }
+func objectOf(o *object) Object {
+	return Object{o.ID, o.Content.Created.At.Time(), o.Content.Attributes}
+}
 
 // Login says in which token a call works, and as whom.
 type Login struct {
@@ -61,7 +66,7 @@ func (c *call) session(t *token, ticket []byte) (s session, err error) {
 	if s.isUser, err = c.isLoggedIn(t, ck.NormalUser, ticket); err == nil {
 		s.isOfficer, err = c.isLoggedIn(t, ck.SecurityOfficer, ticket)
 	}
-	if err == nil && t.body.IsResetting {
+	if err == nil && t.Content.IsResetting {
 		err = ck.CKR_TOKEN_NOT_RECOGNIZED.With("the reset of the token %q is not finished: wait, or initialize the token again", t.Name)
 	}
 	return s, err
@@ -94,17 +99,17 @@ var errNoObject = ck.CKR_OBJECT_HANDLE_INVALID.With("there is no such object, or
 
 // object returns an object of a token, whoever may see it.
 func (c *call) object(token, id fsm.ID) (*object, error) {
-	o, err := read[objectBody](c, fsm.KindObject, id)
-	if errors.Is(err, fsm.ErrNotFound) || err == nil && o.Vault != token {
+	o, err := objectKind.LoadIn(c.Call, token, id)
+	if errors.Is(err, fsm.ErrNotFound) {
 		return nil, errNoObject
 	}
-	return &o, err
+	return o, err
 }
 
 // visible returns an object that the session sees, and names it in the audit log.
 func (s session) visible(id fsm.ID) (*object, error) {
 	o, err := s.object(s.token.ID, id)
-	if err == nil && !s.sees(o.body.Attributes) {
+	if err == nil && !s.sees(o.Content.Attributes) {
 		err = errNoObject
 	}
 	if err != nil {
@@ -116,7 +121,7 @@ func (s session) visible(id fsm.ID) (*object, error) {
 // commit proposes a change of objects. It fails if the token has changed, since the login may have
 // ended.
 func (s session) commit(change *fsm.ChangeVaults) error {
-	change.Expect = append(change.Expect, s.token.asRead()...)
+	change.Expect = append(change.Expect, s.token.AsRead()...)
 	for _, r := range change.Put {
 		if len(r.Body) > maxObjectSize {
 			return ck.CKR_DEVICE_MEMORY.With("the object has %d bytes, and at most %d are allowed", len(r.Body), maxObjectSize)
@@ -154,7 +159,7 @@ func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bo
 		case errors.Is(err, errNoObject): // the view has changed meanwhile
 		case err != nil:
 			return Page{}, err
-		case matches(o.body.Attributes):
+		case matches(o.Content.Attributes):
 			p.Objects, size = append(p.Objects, objectOf(o)), size+len(o.Body)
 		}
 	}
@@ -165,8 +170,8 @@ func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bo
 // match, which are mostly few.
 func (c *call) mayMatch(id fsm.ID, matches func(ck.Template) bool) bool {
 	stored, err := c.View().VaultRecord(id)
-	unchecked := object{VaultRecord: stored}
-	return err != nil || unchecked.decode() != nil || matches(unchecked.body.Attributes)
+	body, malformed := objectKind.Peek(stored)
+	return err != nil || malformed != nil || matches(body.Attributes)
 }
 
 // FindObjects returns the objects that the caller sees, and that have all attributes of wanted.
@@ -272,31 +277,31 @@ func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *
 	if n.CopyOf != (fsm.ID{}) {
 		original, err := s.visible(n.CopyOf)
 		if err == nil {
-			n.Attributes, err = original.body.Attributes.Copied(n.Attributes)
+			n.Attributes, err = original.Content.Attributes.Copied(n.Attributes)
 		}
 		if err != nil {
 			return nil, err
 		}
-		if n.Blob = nil; original.body.Attributes.NeedsBlob() {
+		if n.Blob = nil; original.Content.Attributes.NeedsBlob() {
 			n.Blob = ck.Reference(n.CopyOf, ticket)
 		}
-		change.Expect = append(change.Expect, original.asRead()...)
-		stamp, copied = original.body.Stamp, original.body.Attributes
+		change.Expect = append(change.Expect, original.AsRead()...)
+		stamp, copied = original.Content.Stamp, original.Content.Attributes
 	}
 	bound, err := s.addKey(n, change)
 	if err != nil {
 		return nil, err
 	}
 	body.Created, body.Stamp = s.stamp(), stamp
-	o := &object{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindObject, Vault: s.token.ID, Name: n.ID.String()}, body: body}
-	if o.body.Attributes, err = ck.NewObject(n.Attributes.With(ck.Template{ck.CKA_TOKEN: ck.Bool(true)}), bound); err != nil {
+	o := objectKind.New(n.ID, s.token.ID, n.ID.String(), body)
+	if o.Content.Attributes, err = ck.NewObject(n.Attributes.With(ck.Template{ck.CKA_TOKEN: ck.Bool(true)}), bound); err != nil {
 		return nil, err
 	}
-	if !s.sees(o.body.Attributes) {
+	if !s.sees(o.Content.Attributes) {
 		return nil, ck.CKR_USER_NOT_LOGGED_IN.With("only the token's user creates private objects")
 	}
-	change.Put = append(change.Put, o.next())
-	return o, s.checkObject(copied, o.body.Attributes)
+	change.Put = append(change.Put, o.Next())
+	return o, s.checkObject(copied, o.Content.Attributes)
 }
 
 // addKey adds the key of a new object to a change, and returns the attributes in its blob. It
@@ -322,19 +327,19 @@ func (s *Service) UpdateObject(ctx context.Context, caller kms.Caller, login Log
 		if err != nil {
 			return err
 		}
-		if o.body.Attributes.Matches(change) { // perhaps an earlier attempt has made the object unmodifiable
+		if o.Content.Attributes.Matches(change) { // perhaps an earlier attempt has made the object unmodifiable
 			updated = objectOf(o)
 			return nil
 		}
-		before := o.body.Attributes
-		if o.body.Attributes, err = before.Changed(change); err == nil {
-			err = s.checkObject(before, o.body.Attributes)
+		before := o.Content.Attributes
+		if o.Content.Attributes, err = before.Changed(change); err == nil {
+			err = s.checkObject(before, o.Content.Attributes)
 		}
 		if err != nil {
 			return err
 		}
 		updated = objectOf(o)
-		return s.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{o.next()}})
+		return s.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{o.Next()}})
 	})
 	return updated, err
 }
@@ -347,9 +352,9 @@ func (s *Service) DestroyObject(ctx context.Context, caller kms.Caller, login Lo
 		if err != nil {
 			return err
 		}
-		if o.body.Attributes.IsFalse(ck.CKA_DESTROYABLE) {
+		if o.Content.Attributes.IsFalse(ck.CKA_DESTROYABLE) {
 			return ck.CKR_ACTION_PROHIBITED.With("the object cannot be destroyed, since CKA_DESTROYABLE is false")
 		}
-		return s.commit(&fsm.ChangeVaults{Delete: o.asRead()})
+		return s.commit(&fsm.ChangeVaults{Delete: o.AsRead()})
 	})
 }

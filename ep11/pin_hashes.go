@@ -17,12 +17,12 @@ import (
 // pinMessage returns a message that binds more to the current PIN of a user. purpose tells the uses
 // apart.
 func pinMessage(purpose string, t *token, user ck.User, more []byte) []byte {
-	return slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.body.PINs[user].Salt[:], more)
+	return slices.Concat([]byte("tumbler/v1/pkcs11-"+purpose+"\x00"), t.ID[:], []byte{byte(user)}, t.Content.PINs[user].Salt[:], more)
 }
 
 // hashPIN returns the hash that a user's PIN has if it is text.
 func (c *call) hashPIN(t *token, user ck.User, text []byte) (fsm.AuthTag, error) {
-	p := t.body.PINs[user]
+	p := t.Content.PINs[user]
 	hash, err := c.MACWithVersion(max(1, p.FirstKey), pinMessage("pin", t, user, text))
 	if err != nil {
 		return hash, err
@@ -41,8 +41,8 @@ func (c *call) rehash(t *token, user ck.User, hash fsm.AuthTag, after, last uint
 // rehashPINs brings the PINs in t under the current record key, and reports whether that changes t.
 func (c *call) rehashPINs(t *token) (isChanged bool, err error) {
 	current := c.View().Retirement().RecordKey
-	for user := range t.body.PINs {
-		p := &t.body.PINs[user]
+	for user := range t.Content.PINs {
+		p := &t.Content.PINs[user]
 		if !p.status().IsSet || p.LastKey >= current {
 			continue
 		}
@@ -75,14 +75,14 @@ func (s *Service) RehashPINs(ctx context.Context) error {
 	ids, err := c.View().VaultRecords(fsm.KindToken, fsm.ID{})
 	for _, id := range ids {
 		err := c.Retry(func() error {
-			t, err := read[tokenBody](c, fsm.KindToken, id)
+			t, err := tokenKind.Load(c.Call, id)
 			if err != nil {
 				return err
 			}
-			if isChanged, err := c.rehashPINs(&t); !isChanged {
+			if isChanged, err := c.rehashPINs(t); !isChanged {
 				return err
 			}
-			return c.save(&t)
+			return c.save(t)
 		})
 		if err != nil && !errors.Is(err, fsm.ErrNotFound) && !errors.Is(err, kms.ErrRecordNotAuthentic) {
 			return err

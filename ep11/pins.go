@@ -61,8 +61,8 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 		return err
 	}
 	key := c.View().Retirement().RecordKey
-	t.body.PINs[user] = pin{Salt: request, FirstKey: key, LastKey: key, OnlyRenewable: c.knowsRenewableTickets(), Stamp: stamp}
-	t.body.PINs[user].Hash, err = c.hashPIN(t, user, text)
+	t.Content.PINs[user] = pin{Salt: request, FirstKey: key, LastKey: key, OnlyRenewable: c.knowsRenewableTickets(), Stamp: stamp}
+	t.Content.PINs[user].Hash, err = c.hashPIN(t, user, text)
 	return err
 }
 
@@ -73,7 +73,7 @@ func (c *call) setPIN(t *token, user ck.User, text []byte, request fsm.ID) (err 
 // a thousand guesses at once. The wrong ones wait for the log. If the right one did not, it would
 // get its answer before ten of them are counted, and the lock would come too late.
 func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, change func() error) error {
-	p := &t.body.PINs[user]
+	p := &t.Content.PINs[user]
 	switch status := p.status(); {
 	case !status.IsSet:
 		return ck.CKR_USER_PIN_NOT_INITIALIZED.With("the token %q has no PIN for its user: the security officer must set one", t.Name)
@@ -94,7 +94,7 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 		}
 		return ck.CKR_PIN_INCORRECT.With("the PIN of the %v of the token %q is wrong (attempts left: %d)", user, t.Name, p.status().AttemptsLeft)
 	case p.Failures == 0 && change == nil && !isRehashed:
-		return c.commit(&fsm.ChangeVaults{Expect: t.asRead()}) // so logins do not conflict with each other
+		return c.commit(&fsm.ChangeVaults{Expect: t.AsRead()}) // so logins do not conflict with each other
 	}
 	if p.Failures = 0; change != nil {
 		if err := change(); err != nil {
@@ -107,7 +107,7 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 // countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted
 // already. A request without an id always counts.
 func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID) error {
-	p := &t.body.PINs[user]
+	p := &t.Content.PINs[user]
 	attempt, err := c.MAC(pinMessage("attempt", t, user, slices.Concat(request[:], text)))
 	if err != nil || slices.Contains(p.Counted, attempt) {
 		return err
@@ -146,7 +146,7 @@ func (s *Service) login(ctx context.Context, caller kms.Caller, earlier Login, u
 		return nil, err
 	}
 	err = s.inToken(ctx, caller, action, earlier.Token, func(c *call, t *token) (err error) {
-		p := &t.body.PINs[user]
+		p := &t.Content.PINs[user]
 		if len(earlier.Ticket) > 0 && !p.hasMade(earlier.Ticket) {
 			return loginEnded(t)
 		}
@@ -182,13 +182,13 @@ func (s *Service) SetPIN(ctx context.Context, caller kms.Caller, idOrLabel strin
 	err = s.inToken(ctx, caller, action, idOrLabel, func(c *call, t *token) (err error) {
 		switch err = checkPIN(change.New, change.Request); {
 		case err != nil:
-		case t.body.PINs[user].Salt == change.Request: // an earlier attempt has made the change
+		case t.Content.PINs[user].Salt == change.Request: // an earlier attempt has made the change
 			err = c.withPIN(t, user, change.New, change.Request, nil)
 		default:
 			err = c.withPIN(t, user, old, change.Request, func() error {
 				err := c.setPIN(t, user, change.New, change.Request)
 				if !change.Renewable {
-					t.body.PINs[user].OnlyRenewable = false
+					t.Content.PINs[user].OnlyRenewable = false
 				}
 				return err
 			})
@@ -208,11 +208,11 @@ func (s *Service) InitPIN(ctx context.Context, caller kms.Caller, login Login, c
 		if err == nil && !isOfficer {
 			err = ck.CKR_USER_NOT_LOGGED_IN.With("only the security officer sets the user's PIN")
 		}
-		before := t.body.PINs[ck.NormalUser].Hash
+		before := t.Content.PINs[ck.NormalUser].Hash
 		if err == nil {
 			err = c.setPIN(t, ck.NormalUser, change.New, change.Request)
 		}
-		if err != nil || t.body.PINs[ck.NormalUser].Hash == before { // the hash covers the request's id, so an earlier attempt has made the change
+		if err != nil || t.Content.PINs[ck.NormalUser].Hash == before { // the hash covers the request's id, so an earlier attempt has made the change
 			return err
 		}
 		return c.save(t)
@@ -223,7 +223,7 @@ func (s *Service) InitPIN(ctx context.Context, caller kms.Caller, login Login, c
 // whoever may call a token could make its keys unusable for good.
 func (s *Service) UnlockToken(ctx context.Context, caller kms.Caller, idOrLabel string) (unlocked Token, err error) {
 	err = s.inToken(ctx, caller, kms.ActionUnlockToken, idOrLabel, func(c *call, t *token) error {
-		t.body.PINs[ck.SecurityOfficer].Failures, t.body.PINs[ck.NormalUser].Failures = 0, 0
+		t.Content.PINs[ck.SecurityOfficer].Failures, t.Content.PINs[ck.NormalUser].Failures = 0, 0
 		unlocked = describe(t)
 		return c.save(t)
 	})

@@ -109,9 +109,9 @@ func (c *call) stoppedKeys(policy mechanism.Policy) (r PolicyReport, err error) 
 	}
 	deadline := time.Now().Add(maxSearchTime)
 	for _, id := range tokens {
-		t, err := read[tokenBody](c, fsm.KindToken, id)
+		t, err := tokenKind.Load(c.Call, id)
 		if err == nil {
-			err = c.addStoppedKeys(&r, &t, policy, deadline)
+			err = c.addStoppedKeys(&r, t, policy, deadline)
 		}
 		if err != nil && !errors.Is(err, fsm.ErrNotFound) { // the view may have changed meanwhile
 			return r, err
@@ -137,7 +137,7 @@ func (c *call) addStoppedKeys(r *PolicyReport, t *token, policy mechanism.Policy
 		} else if err != nil {
 			return err
 		}
-		key, at := o.body.Attributes, len(r.Keys)
+		key, at := o.Content.Attributes, len(r.Keys)
 		isNew := policy.NewlyStops(key, c.Mechanisms())
 		if isNew {
 			at = r.NewKeys

@@ -60,7 +60,7 @@ func (c *call) stored(reference []byte, withPIN fsm.ID) (cryptounit.KeyBlob, ck.
 // resolve finds the key of a reference, and checks that the caller may use it.
 func (c *call) resolve(reference []byte) (key storedKey, err error) {
 	id, ticket, _ := ck.ParseReference(reference)
-	o, err := read[objectBody](c, fsm.KindObject, id)
+	o, err := objectKind.Load(c.Call, id)
 	if err != nil {
 		return key, err
 	}
@@ -72,11 +72,11 @@ func (c *call) resolve(reference []byte) (key storedKey, err error) {
 	if err != nil {
 		return key, err
 	}
-	if !s.sees(o.body.Attributes) || !o.body.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
+	if !s.sees(o.Content.Attributes) || !o.Content.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
 		return key, errNoKey
 	}
-	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: enforcedAttributes(&o)}
-	key.needsPIN = o.body.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
+	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: enforcedAttributes(o)}
+	key.needsPIN = o.Content.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
 	key.blob, err = c.OwnedKey(id)
 	return key, err
 }

@@ -37,12 +37,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -148,55 +148,9 @@ func (c *call) RecordKeyUse(key fsm.ID) {
 }
 
 // stamp returns who makes a change, and when.
-func (c *call) stamp() fsm.Change {
-	if apiKey := c.User().APIKey; apiKey != (fsm.ID{}) {
-		return fsm.Change{At: fsm.TimeOf(c.Now()), By: kms.FormatID(apiKey)}
-	}
-	return fsm.Change{At: fsm.TimeOf(c.Now()), By: "tumbler"} // see PrepareRotation
-}
+func (c *call) stamp() fsm.Change { return record.ByCaller(c.Call) }
 
 // commit proposes a change of records.
 func (c *call) commit(change *fsm.ChangeVaults) error {
-	by := c.stamp()
-	change.By, change.At = by.By, by.At
-	err := c.Propose(change)
-	if errors.Is(err, fsm.ErrNameTaken) || errors.Is(err, fsm.ErrRecordInUse) { // the next attempt finds the reason, and says it
-		return fsm.ErrRecordChanged
-	}
-	return err
-}
-
-// record is a record of the state with its decoded body.
-type record[Body any] struct {
-	fsm.VaultRecord
-	body Body
-}
-
-// read returns an authentic record of this kind, or fsm.ErrNotFound.
-func read[Body any](c *call, kind fsm.RecordKind, id fsm.ID) (r record[Body], err error) {
-	if r.VaultRecord, err = c.View().VaultRecord(id); err != nil {
-		return r, err
-	}
-	if r.ID = id; r.Kind != kind { // with the id that was asked for, the tag shows whether somebody has exchanged two records
-		return r, fsm.ErrNotFound
-	}
-	if err := c.Authenticate(r.VaultRecord); err != nil {
-		return r, err
-	}
-	return r, r.decode()
-}
-
-func (r *record[Body]) decode() error { return cbor.Unmarshal(r.Body, &r.body) }
-
-// next returns the next revision of the record, with its current body.
-func (r *record[Body]) next() fsm.VaultRecord {
-	next := r.VaultRecord
-	next.Revision++
-	next.Body, _ = cbor.Marshal(&r.body) // the bodies of this package always encode
-	return next
-}
-
-// asRead names the record in a command that must fail if the record has changed.
-func (r *record[Body]) asRead() []fsm.RecordRevision {
-	return []fsm.RecordRevision{{ID: r.ID, Revision: r.Revision}}
+	return record.Commit(c.Call, c.stamp(), change)
 }

@@ -9,6 +9,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -22,6 +23,8 @@ type shortPattern = [masterkey.ShortPatternSize]byte
 type subkey struct {
 	Epoch uint64 `cbor:"1,keyasint"` // the last epoch of the master key
 }
+
+var subkeyKind = record.Kind[subkey]{Number: fsm.KindSubkey}
 
 // sealingPattern returns the master key under which programs get new blobs. Usually that is the
 // current one. But a restricted rotation promises that a program which has rewrapped its blobs
@@ -76,18 +79,15 @@ func (c *call) RetiredSubkey(pattern shortPattern) (none cryptounit.KeyBlob, _ e
 		return none, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which this instance never had, or has destroyed", pattern)
 	case err != nil:
 		return none, err
-	case r.body.Epoch < cluster.Epochs.Restricted && c.action != kms.ActionRewrapBlob:
+	case r.Content.Epoch < cluster.Epochs.Restricted && c.action != kms.ActionRewrapBlob:
 		return none, ck.CKR_IBM_WKID_MISMATCH.With("the blob is sealed under the master key %x, which was replaced: call RewrapKeyBlob, or make the key again", pattern)
 	}
 	return c.OwnedKey(r.ID)
 }
 
-func (c *call) readSubkey(pattern shortPattern) (r record[subkey], err error) {
-	id, err := c.View().VaultRecordByName(fsm.KindSubkey, fsm.ID{}, fsm.SubkeyName(pattern))
-	if err == nil {
-		r, err = read[subkey](c, fsm.KindSubkey, id)
-	}
-	if err == nil && r.Name != fsm.SubkeyName(pattern) {
+func (c *call) readSubkey(pattern shortPattern) (*record.Record[subkey], error) {
+	r, err := subkeyKind.ByName(c.Call, fsm.ID{}, fsm.SubkeyName(pattern))
+	if errors.Is(err, record.ErrWrongIndex) {
 		err = kms.ErrRecordNotAuthentic.WithDetail("somebody changed the list of EP11 subkeys on this node's disk")
 	}
 	return r, err
@@ -102,7 +102,7 @@ func (c *call) storeSubkey(pattern shortPattern, epoch uint64) error {
 	change := new(fsm.ChangeVaults)
 	switch {
 	case errors.Is(err, fsm.ErrNotFound):
-		r.VaultRecord = fsm.VaultRecord{ID: kms.NewID(), Kind: fsm.KindSubkey, Name: fsm.SubkeyName(pattern)}
+		r = subkeyKind.New(kms.NewID(), fsm.ID{}, fsm.SubkeyName(pattern), subkey{})
 		material, err := c.Unit().EP11Subkey(pattern)
 		if err != nil {
 			return err
@@ -115,12 +115,12 @@ func (c *call) storeSubkey(pattern shortPattern, epoch uint64) error {
 		change.Keys = append(change.Keys, key)
 	case err != nil:
 		return err
-	case r.body.Epoch >= epoch:
+	case r.Content.Epoch >= epoch:
 		c.service.storedEpoch.Store(epoch)
 		return nil
 	}
-	r.body.Epoch = epoch // if the record exists, custodians have loaded an earlier master key again
-	change.Put = append(change.Put, r.next())
+	r.Content.Epoch = epoch // if the record exists, custodians have loaded an earlier master key again
+	change.Put = append(change.Put, r.Next())
 	if err := c.commit(change); err != nil {
 		return err
 	}

@@ -30,7 +30,7 @@ const (
 // Otherwise a new PIN with the same request id would keep old tickets valid.
 func (c *call) loginMessage(t *token, user ck.User) []byte {
 	apiKey := c.User().APIKey
-	return pinMessage("login", t, user, slices.Concat(apiKey[:], t.body.PINs[user].Hash[:]))
+	return pinMessage("login", t, user, slices.Concat(apiKey[:], t.Content.PINs[user].Hash[:]))
 }
 
 func (c *call) lastingTicket(t *token, user ck.User) ([]byte, error) {
@@ -46,7 +46,7 @@ func (c *call) renewableTicket(t *token, user ck.User, version uint32) (ticket [
 		return nil, end, err
 	}
 	ticket = binary.BigEndian.AppendUint32([]byte{byte(user)}, version)
-	return slices.Concat(ticket, t.body.PINs[user].Salt[:ticketSaltSize], mac[:ticketMACSize]), end, nil
+	return slices.Concat(ticket, t.Content.PINs[user].Salt[:ticketSaltSize], mac[:ticketMACSize]), end, nil
 }
 
 // knowsRenewableTickets reports whether every node of the cluster can check renewable tickets.
@@ -91,10 +91,10 @@ func (c *call) isLoggedIn(t *token, user ck.User, ticket []byte) (_ bool, err er
 	var valid []byte
 	if len(ticket) == renewableTicketSize {
 		valid, c.loginEnd, err = c.renewableTicket(t, user, max(1, binary.BigEndian.Uint32(ticket[1:])))
-	} else if !t.body.PINs[user].OnlyRenewable {
+	} else if !t.Content.PINs[user].OnlyRenewable {
 		valid, err = c.lastingTicket(t, user)
 	}
-	if err == nil && (!hmac.Equal(ticket, valid) || !t.body.PINs[user].status().IsSet) {
+	if err == nil && (!hmac.Equal(ticket, valid) || !t.Content.PINs[user].status().IsSet) {
 		err = loginEnded(t)
 	}
 	return err == nil, err

@@ -9,6 +9,7 @@ import (
 
 	ck "tumbler/cryptoki"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -32,7 +33,9 @@ type tokenBody struct {
 	IsResetting bool   `cbor:"4,keyasint,omitempty"` // that reset has not destroyed all objects yet
 }
 
-type token = record[tokenBody]
+type token = record.Record[tokenBody]
+
+var tokenKind = record.Kind[tokenBody]{Number: fsm.KindToken}
 
 // Token describes a PKCS #11 token. Its private keystore has the objects with CKA_PRIVATE, which
 // only its user sees. Its public keystore has all others.
@@ -44,18 +47,18 @@ type Token struct {
 }
 
 func describe(t *token) Token {
-	return Token{t.ID, t.Name, t.body.Created.At.Time(), t.body.PINs[ck.SecurityOfficer].status(), t.body.PINs[ck.NormalUser].status()}
+	return Token{t.ID, t.Name, t.Content.Created.At.Time(), t.Content.PINs[ck.SecurityOfficer].status(), t.Content.PINs[ck.NormalUser].status()}
 }
 
 // token returns the token with this id or label. A caller whose roles are for other tokens does not
 // learn that it exists.
 func (c *call) token(idOrLabel string) (*token, error) {
 	id, _ := c.FindToken(idOrLabel)
-	t, err := read[tokenBody](c, fsm.KindToken, id)
+	t, err := tokenKind.Load(c.Call, id)
 	if _, isID := kms.ParseID(idOrLabel); errors.Is(err, fsm.ErrNotFound) || !c.AllowsInToken(c.action, id) || err == nil && !isID && t.Name != idOrLabel {
 		return nil, ErrTokenNotFound.WithDetail("there is no PKCS #11 token %.64q for the roles of this API key", idOrLabel).WithCause(ck.CKR_TOKEN_NOT_PRESENT)
 	}
-	return &t, err
+	return t, err
 }
 
 // inToken is like Service.do, for a call that is about one token.
@@ -100,8 +103,8 @@ type NewToken struct {
 // CreateToken creates an empty token.
 func (s *Service) CreateToken(ctx context.Context, caller kms.Caller, n NewToken) (created Token, err error) {
 	err = s.do(ctx, caller, kms.ActionCreateToken, func(c *call) error {
-		t := &token{VaultRecord: fsm.VaultRecord{ID: n.ID, Kind: fsm.KindToken}, body: tokenBody{Created: c.stamp()}}
-		if earlier, err := c.token(kms.FormatID(n.ID)); err == nil && earlier.Name == n.Label && earlier.body.Created.By == t.body.Created.By {
+		t := tokenKind.New(n.ID, fsm.ID{}, n.Label, tokenBody{Created: c.stamp()})
+		if earlier, err := c.token(kms.FormatID(n.ID)); err == nil && earlier.Name == n.Label && earlier.Content.Created.By == t.Content.Created.By {
 			created = describe(earlier)
 			return nil
 		}
@@ -113,7 +116,6 @@ func (s *Service) CreateToken(ctx context.Context, caller kms.Caller, n NewToken
 		} else if len(ids) >= MaxTokens {
 			return ErrTooManyTokens.WithDetail("the instance has %d PKCS #11 tokens, and cannot have more", len(ids)).WithCause(ck.CKR_DEVICE_MEMORY)
 		}
-		t.Name = n.Label
 		err := c.checkLabel(t.ID, n.Label)
 		if err == nil {
 			err = c.setPIN(t, ck.SecurityOfficer, n.OfficerPIN, n.ID)
@@ -148,8 +150,8 @@ func (c *call) save(t *token) error {
 	if _, err := c.rehashPINs(t); err != nil { // the record key may have changed during the call
 		return err
 	}
-	t.KeyVersion = t.body.oldestRecordKey()
-	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.next()}})
+	t.KeyVersion = t.Content.oldestRecordKey()
+	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.Next()}})
 }
 
 // checkLabel returns an error if a label is malformed, or if another token has it.
@@ -175,12 +177,12 @@ func (s *Service) ResetToken(ctx context.Context, caller kms.Caller, idOrLabel s
 			return errNoRequestID
 		}
 		var begin func() error
-		if t.body.LastReset != request {
+		if t.Content.LastReset != request {
 			if err := c.checkLabel(t.ID, newLabel); err != nil {
 				return err
 			}
 			begin = func() error {
-				t.Name, t.body.PINs[ck.NormalUser], t.body.LastReset, t.body.IsResetting = newLabel, pin{}, request, true
+				t.Name, t.Content.PINs[ck.NormalUser], t.Content.LastReset, t.Content.IsResetting = newLabel, pin{}, request, true
 				return nil
 			}
 		}
@@ -198,13 +200,13 @@ func (c *call) finishReset(id fsm.ID) error {
 		return err
 	}
 	t, err := c.token(kms.FormatID(id))
-	if err != nil || !t.body.IsResetting {
+	if err != nil || !t.Content.IsResetting {
 		return err
 	}
 	if err := c.destroyAll(t); err != nil {
 		return err
 	}
-	t.body.IsResetting = false
+	t.Content.IsResetting = false
 	return c.save(t)
 }
 
@@ -212,13 +214,13 @@ func (c *call) finishReset(id fsm.ID) error {
 func (c *call) destroyAll(t *token) error {
 	ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
 	for some := range slices.Chunk(ids, deletionsPerCommand) {
-		change := &fsm.ChangeVaults{Expect: t.asRead()} // another attempt may have finished the reset
+		change := &fsm.ChangeVaults{Expect: t.AsRead()} // another attempt may have finished the reset
 		for _, id := range some {
 			o, err := c.object(t.ID, id)
 			if err != nil {
 				return err
 			}
-			change.Delete = append(change.Delete, o.asRead()...)
+			change.Delete = append(change.Delete, o.AsRead()...)
 		}
 		if err := c.commit(change); err != nil {
 			return err
@@ -241,6 +243,6 @@ func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel 
 		if err != nil {
 			return err
 		}
-		return c.commit(&fsm.ChangeVaults{Delete: t.asRead()})
+		return c.commit(&fsm.ChangeVaults{Delete: t.AsRead()})
 	})
 }

@@ -57,7 +57,7 @@ func checkTrustedSecret(key ck.Template) error {
 // enforcedAttributes returns the attributes of an object that the crypto unit needs besides those
 // in its blob.
 func enforcedAttributes(o *object) ck.Template {
-	t := o.body.Attributes.Only(append(ck.Restrictions.Sorted(), ck.CKA_TRUSTED, ck.CKA_TOKEN, ck.CKA_PRIVATE)...)
+	t := o.Content.Attributes.Only(append(ck.Restrictions.Sorted(), ck.CKA_TRUSTED, ck.CKA_TOKEN, ck.CKA_PRIVATE)...)
 	t[mechanism.TokenOfKey] = slices.Clone(o.Vault[:])
 	return t
 }

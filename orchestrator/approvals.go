@@ -53,7 +53,7 @@ func (c *call) askForApproval(r Request, change *plan) (_ *plan, err error) {
 		a.Request.Keystore.Credentials = nil
 		a.SealedCredentials, err = c.seal(&a.Entry, *credentials)
 	}
-	return &plan{changes{put: []record{a}, expect: []record{vault}}, vault, a, "asks for approval: " + a.Summary}, err
+	return &plan{changes{put: []entity{a}, expect: []entity{vault}}, vault, a, "asks for approval: " + a.Summary}, err
 }
 
 // checkOwnApprovals returns ErrTooMany if the caller has asked for MaxOwnApprovals changes that
@@ -102,7 +102,7 @@ func approve(c *call, r Request) (*plan, error) {
 	if p.summary != a.Summary { // for instance, the template of a new key selects other keystores now
 		return nil, ErrState.WithDetail("the change would no longer do what its summary says; reject it, and ask again. It would do this: %s", p.summary)
 	}
-	if !slices.ContainsFunc(p.remove, func(r record) bool { return r.entry().ID == a.ID }) { // the deletion of a vault has it already
+	if !slices.ContainsFunc(p.remove, func(r entity) bool { return r.entry().ID == a.ID }) { // the deletion of a vault has it already
 		p.remove = append(p.remove, a)
 	}
 	p.summary = string(a.Request.Action) + " that API key " + kms.FormatID(a.By.APIKey) + " has asked for: " + p.summary
@@ -146,6 +146,6 @@ func reject(c *call, r Request) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.remove, p.summary = []record{a}, string(a.Request.Action)+": "+a.Summary
+	p.remove, p.summary = []entity{a}, string(a.Request.Action)+": "+a.Summary
 	return p, nil
 }

@@ -51,7 +51,7 @@ type Result struct {
 type plan struct {
 	changes
 	vault   *Vault
-	subject record // what the change is about, as it will be
+	subject entity // what the change is about, as it will be
 	summary string // what changes, for the audit log and for those who approve it
 }
 
@@ -145,7 +145,7 @@ func (c *call) plan(r Request) (*plan, error) {
 
 // newPlan returns an empty plan for a change of subject. It returns an error unless the caller may
 // do the action in its vault.
-func (c *call) newPlan(action kms.Action, subject record) (*plan, error) {
+func (c *call) newPlan(action kms.Action, subject entity) (*plan, error) {
 	e := subject.entry()
 	if err := c.Authorize(action, e.Vault); err != nil {
 		return nil, err
@@ -156,7 +156,7 @@ func (c *call) newPlan(action kms.Action, subject record) (*plan, error) {
 	}
 	// The plan expects the vault as it is, since somebody may switch its dual control on at the
 	// same time.
-	return &plan{changes: changes{expect: []record{vault}}, vault: vault, subject: subject}, nil
+	return &plan{changes: changes{expect: []entity{vault}}, vault: vault, subject: subject}, nil
 }
 
 // planFor returns the record that a request changes, and an empty plan for it. It returns an error
@@ -202,7 +202,7 @@ func edit[T any, P pointerTo[T]](change func(*call, Request, P, *plan) error) pl
 			return nil, err
 		}
 		subject.entry().edited(c.change())
-		p.put = []record{subject}
+		p.put = []entity{subject}
 		return p, nil
 	}
 }
@@ -228,7 +228,7 @@ func create[T any, P pointerTo[T]](limit int, fill func(*call, Request, P, *plan
 			return nil, err
 		}
 		subject.entry().edited(c.change())
-		p.put, p.summary = []record{subject}, p.nameOfSubject()+p.summary
+		p.put, p.summary = []entity{subject}, p.nameOfSubject()+p.summary
 		return p, nil
 	}
 }
@@ -240,7 +240,7 @@ func remove[T any, P pointerTo[T]](check func(*call, P) error) planner {
 		if err != nil {
 			return nil, err
 		}
-		p.remove = []record{subject}
+		p.remove = []entity{subject}
 		return p, check(c, subject)
 	}
 }

@@ -182,7 +182,7 @@ func (c *call) rotateBySchedule(k *Key) error {
 	}
 	k.edited(c.change())
 	detail := fmt.Sprintf("version %d of %q, by its schedule", len(k.Versions), k.Name)
-	return c.service.cfg.Audit(string(kms.ActionRotateManagedKey), k.ID, detail, func() error { return c.commit(changes{put: []record{k}}) })
+	return c.service.cfg.Audit(string(kms.ActionRotateManagedKey), k.ID, detail, func() error { return c.commit(changes{put: []entity{k}}) })
 }
 
 // handOverNewestVersion gives the new version to the keystores that use a version as soon as they
@@ -275,12 +275,12 @@ func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
 		case err != nil:
 			return err
 		case keys == 0 && current.Closing != "":
-			return c.commit(changes{remove: []record{current}})
+			return c.commit(changes{remove: []entity{current}})
 		case !current.MustMarkKeys:
 			return errNotYet
 		}
 		current.MustMarkKeys = false
-		return c.commit(changes{put: []record{current}})
+		return c.commit(changes{put: []entity{current}})
 	})
 }
 
@@ -291,7 +291,7 @@ func (d *distributor) workOnApproval(ctx context.Context, id fsm.ID) error {
 		if err != nil || c.now() < a.Expires {
 			return err
 		}
-		return c.commit(changes{remove: []record{a}})
+		return c.commit(changes{remove: []entity{a}})
 	})
 }
 

@@ -69,8 +69,8 @@ func JoinVersions(found, own *fsm.VaultRecord) (joined fsm.VaultRecord, err erro
 // KeyRingOf returns the key ring of an internal keystore, and when the keystore was created for it.
 // For other records the name is empty.
 func KeyRingOf(r *fsm.VaultRecord) (name string, since fsm.Time) {
-	var store Keystore
-	if r.Kind != fsm.KindKeystore || cbor.Unmarshal(r.Body, &store) != nil || !store.Connection.IsInternal() {
+	store, err := kindFor[Keystore]().Peek(*r)
+	if err != nil || !store.Connection.IsInternal() {
 		return "", 0
 	}
 	return cmp.Or(store.Connection.KeyRing, kms.DefaultKeyRing), store.Created.At

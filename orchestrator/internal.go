@@ -147,7 +147,7 @@ func (c *call) purgeDeletedRootKeys(k *Key) error {
 	if k.DeletedRootKeys = nil; !slices.ContainsFunc(k.Copies, func(held Copy) bool { return held.Pending }) {
 		k.Tried = k.Asked
 	}
-	return c.commit(changes{put: []record{k}})
+	return c.commit(changes{put: []entity{k}})
 }
 
 func (s internalKeystore) Ping(ctx context.Context) error {

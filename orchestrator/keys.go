@@ -454,7 +454,7 @@ func syncKey(c *call, r Request) (*plan, error) {
 			held.markForSync(c.now())
 		}
 	}
-	p.put = []record{k}
+	p.put = []entity{k}
 	return p, nil
 }
 

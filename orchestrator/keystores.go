@@ -330,7 +330,7 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 	p.note("mode %s", mode)
 	users, err := c.View().VaultRecordUsers(k.ID, fsm.KindManagedKey)
 	if len(users) == 0 {
-		p.remove = []record{k}
+		p.remove = []entity{k}
 		return p, err
 	}
 	if mode == ModeRestrict {
@@ -339,7 +339,7 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 		}
 		mode = ModeDisconnect
 	}
-	k.Closing, k.MustMarkKeys, p.put = mode, true, []record{k}
+	k.Closing, k.MustMarkKeys, p.put = mode, true, []entity{k}
 	k.edited(c.change())
 	return p, nil
 }

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"tumbler/fsm"
 )
 
@@ -70,7 +68,8 @@ func (c *call) countStuckKeys(vault fsm.ID) (count int, err error) {
 // are good for nothing but counting. Otherwise an idle node would decrypt the record key all the
 // time.
 func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, see func(fsm.ID, P)) error {
-	ids, err := c.View().VaultRecords(kindOf(P(new(T))), vault)
+	kind := kindFor[T, P]()
+	ids, err := c.View().VaultRecords(kind.Number, vault)
 	if err != nil {
 		return err
 	}
@@ -79,11 +78,11 @@ func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, see func(fsm.ID, P)) e
 		if err = errors.Join(err, c.ctx.Err()); err != nil {
 			return err
 		}
-		decoded := P(new(T))
-		if err := cbor.Unmarshal(stored.Body, decoded); err != nil {
+		decoded, err := kind.Peek(stored)
+		if err != nil {
 			return err
 		}
-		see(id, decoded)
+		see(id, &decoded)
 	}
 	return nil
 }

@@ -19,10 +19,10 @@ func (s *Service) read(ctx context.Context, caller kms.Caller, action kms.Action
 }
 
 // completer fills in the fields of records of one vault that are not stored.
-type completer[P record] func(c *call, vault *Vault, records ...P) error
+type completer[P entity] func(c *call, vault *Vault, records ...P) error
 
 // each returns the completer that calls complete for each record.
-func each[P record](complete func(*call, P) error) completer[P] {
+func each[P entity](complete func(*call, P) error) completer[P] {
 	return func(c *call, vault *Vault, records ...P) error {
 		for _, r := range records {
 			r.entry().VaultName = vault.Name

@@ -3,12 +3,12 @@ package orchestrator
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 
 	"github.com/fxamacker/cbor/v2"
 
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -47,22 +47,22 @@ func (e *Entry) edited(by fsm.Change) {
 	e.Updated = by
 }
 
-// record is a pointer to something that the state stores as a fsm.VaultRecord.
-type record interface {
+// entity is a pointer to something that the state stores as a fsm.VaultRecord.
+type entity interface {
 	entry() *Entry
 	// describe returns the record's kind, the ids of the records that it needs besides its vault,
 	// and when Service.Run must look at it; 0: never.
 	describe() (kind fsm.RecordKind, uses []fsm.ID, due fsm.Time)
 }
 
-// pointerTo is the type constraint for a *T that implements record. With it, a generic function
-// can allocate a T and call the methods of record on it.
+// pointerTo is the type constraint for a *T that implements entity. With it, a generic function
+// can allocate a T and call the methods of entity on it.
 type pointerTo[T any] interface {
 	*T
-	record
+	entity
 }
 
-func kindOf(r record) fsm.RecordKind {
+func kindOf(r entity) fsm.RecordKind {
 	kind, _, _ := r.describe()
 	return kind
 }
@@ -72,7 +72,7 @@ var kindNames = map[fsm.RecordKind]string{
 }
 
 // encode returns the next revision of a record, without its tag.
-func encode(r record) (fsm.VaultRecord, error) {
+func encode(r entity) (fsm.VaultRecord, error) {
 	e := r.entry()
 	out := fsm.VaultRecord{ID: e.ID, Vault: e.Vault, Name: e.Name, Revision: e.revision + 1, KeyVersion: fsm.StoredVersion(e.kekVersion)}
 	if out.Kind, out.Uses, out.Due = r.describe(); out.Kind == fsm.KindVault {
@@ -83,40 +83,28 @@ func encode(r record) (fsm.VaultRecord, error) {
 	return out, err
 }
 
-// loadBatchSize is how many records the crypto unit authenticates at once.
-const loadBatchSize = 256
+// kindFor returns the kind of the records that store a T.
+func kindFor[T any, P pointerTo[T]]() record.Kind[T] {
+	return record.Kind[T]{Number: kindOf(P(new(T)))}
+}
+
+// entityOf returns the content of a record with a complete Entry.
+func entityOf[T any, P pointerTo[T]](r *record.Record[T]) P {
+	loaded := P(new(r.Content)) // a copy, so that long lists do not keep the encoded bodies
+	e := loaded.entry()
+	e.ID, e.Vault, e.Name, e.revision, e.kekVersion = r.ID, r.Vault, r.Name, r.Revision, max(1, r.KeyVersion)
+	if _, isVault := any(loaded).(*Vault); isVault {
+		e.Vault = r.ID
+	}
+	return loaded
+}
 
 // loadAll returns the authentic records with these ids. It leaves out ids that do not exist, or
 // that belong to another kind.
-func loadAll[T any, P pointerTo[T]](c *call, ids []fsm.ID) (all []P, err error) {
-	kind := kindOf(P(new(T)))
-	for batch := range slices.Chunk(ids, loadBatchSize) {
-		var stored []fsm.VaultRecord
-		for _, id := range batch {
-			r, err := c.View().VaultRecord(id)
-			if err != nil && !errors.Is(err, fsm.ErrNotFound) {
-				return nil, err
-			}
-			if err == nil && r.Kind == kind {
-				r.ID = id // so that the tag is wrong if somebody has put another record in this place
-				stored = append(stored, r)
-			}
-		}
-		if err := errors.Join(c.Authenticate(stored...), c.ctx.Err()); err != nil {
-			return nil, err
-		}
-		for _, r := range stored {
-			loaded := P(new(T))
-			if err := cbor.Unmarshal(r.Body, loaded); err != nil {
-				return nil, err
-			}
-			e := loaded.entry()
-			e.kekVersion = max(1, r.KeyVersion)
-			if e.ID, e.Vault, e.Name, e.revision = r.ID, r.Vault, r.Name, r.Revision; kind == fsm.KindVault {
-				e.Vault = r.ID
-			}
-			all = append(all, loaded)
-		}
+func loadAll[T any, P pointerTo[T]](c *call, ids []fsm.ID) (all []P, _ error) {
+	add := func(r *record.Record[T]) { all = append(all, entityOf[T, P](r)) }
+	if err := kindFor[T, P]().Each(c.ctx, c.Call, ids, add); err != nil {
+		return nil, err
 	}
 	return all, nil
 }
@@ -151,29 +139,23 @@ func loadVisible[T any, P pointerTo[T]](c *call, text string) (P, error) {
 
 // loadByName returns the authentic record with a name in a vault, or ErrNotFound.
 func loadByName[T any, P pointerTo[T]](c *call, vault *Vault, name string) (P, error) {
-	kind := kindOf(P(new(T)))
-	id, err := c.View().VaultRecordByName(kind, vault.ID, name)
-	if err != nil && !errors.Is(err, fsm.ErrNotFound) {
+	kind := kindFor[T, P]()
+	r, err := kind.ByName(c.Call, vault.ID, name)
+	if errors.Is(err, record.ErrNotFound) {
+		return nil, ErrNotFound.WithDetail("the vault %q has no %s %.100q", vault.Name, kindNames[kind.Number], name)
+	} else if err != nil {
 		return nil, err
 	}
-	found, err := loadAll[T, P](c, []fsm.ID{id})
-	if err != nil {
-		return nil, err
-	}
-	if len(found) == 0 || found[0].entry().Vault != vault.ID || found[0].entry().Name != name { // nothing authenticates the index
-		return nil, ErrNotFound.WithDetail("the vault %q has no %s %.100q", vault.Name, kindNames[kind], name)
-	}
-	return found[0], nil
+	return entityOf[T, P](r), nil
 }
 
 // loadIn returns the records of one kind in a vault, in the order of their names.
-func loadIn[T any, P pointerTo[T]](c *call, vault fsm.ID) ([]P, error) {
-	ids, err := c.View().VaultRecords(kindOf(P(new(T))), vault)
-	if err != nil {
+func loadIn[T any, P pointerTo[T]](c *call, vault fsm.ID) (all []P, _ error) {
+	add := func(r *record.Record[T]) { all = append(all, entityOf[T, P](r)) }
+	if err := kindFor[T, P]().EachIn(c.ctx, c.Call, vault, add); err != nil {
 		return nil, err
 	}
-	all, err := loadAll[T, P](c, ids)
-	return slices.DeleteFunc(all, func(r P) bool { return r.entry().Vault != vault }), err // nothing authenticates the index
+	return all, nil
 }
 
 // count returns how many records of one kind need a record.
@@ -184,14 +166,13 @@ func (c *call) count(id fsm.ID, kind fsm.RecordKind) (int, error) {
 
 // changes are what one command of the log does. See fsm.ChangeVaults.
 type changes struct {
-	put, remove, expect []record
+	put, remove, expect []entity
 	kek                 *fsm.CreateKey
 }
 
 // commit proposes the changes.
 func (c *call) commit(ch changes) error {
-	by := c.change()
-	command := &fsm.ChangeVaults{By: by.By, At: by.At}
+	command := new(fsm.ChangeVaults)
 	if ch.kek != nil {
 		command.Keys = []*fsm.CreateKey{ch.kek}
 	}
@@ -215,9 +196,5 @@ func (c *call) commit(ch changes) error {
 	for _, r := range ch.expect {
 		command.Expect = append(command.Expect, r.entry().asRead())
 	}
-	err := c.Propose(command)
-	if errors.Is(err, fsm.ErrNameTaken) || errors.Is(err, fsm.ErrRecordInUse) { // the next attempt finds the reason, and says it
-		return fsm.ErrRecordChanged
-	}
-	return err
+	return record.Commit(c.Call, c.change(), command)
 }

@@ -16,7 +16,7 @@ import (
 // sealedRecord is a record that can have values under the KEK of its vault. All of them are under
 // the same version, Entry.kekVersion.
 type sealedRecord interface {
-	record
+	entity
 	// reseal moves the values to another version of the KEK. After an error they are unchanged.
 	reseal(unit *cryptounit.Unit, from, to cryptounit.KeyBlob) error
 }

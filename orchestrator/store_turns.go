@@ -154,6 +154,6 @@ func (t *turn) result(c *call, k *Key) (result changes, err error) {
 	if isUnchanged && k.Asked == t.key.Asked && !k.mustPurge() && !t.isWaiting.Load() { // otherwise there is more work, and a call waits for that too
 		k.Tried = k.Asked
 	}
-	result.put = []record{k}
+	result.put = []entity{k}
 	return result, nil
 }

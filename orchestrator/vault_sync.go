@@ -34,7 +34,7 @@ func syncVault(c *call, r Request) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	vault.SyncAsked, p.put = c.now(), []record{vault}
+	vault.SyncAsked, p.put = c.now(), []entity{vault}
 	return p, nil
 }
 
@@ -143,7 +143,7 @@ func (s *vaultSync) storeProgress(ctx context.Context, hasEnded bool) error {
 		if hasEnded {
 			vault.endSync()
 		}
-		return c.commit(changes{put: []record{vault}})
+		return c.commit(changes{put: []entity{vault}})
 	})
 }
 

@@ -35,7 +35,7 @@ type VaultFields struct {
 func createVault(c *call, r Request) (_ *plan, err error) {
 	id := kms.NewID()
 	vault := &Vault{Entry: Entry{ID: id, Vault: id}}
-	p := &plan{changes: changes{put: []record{vault}}, vault: vault, subject: vault}
+	p := &plan{changes: changes{put: []entity{vault}}, vault: vault, subject: vault}
 	if err := c.checkLimit(fsm.KindVault, fsm.ID{}, MaxVaults); err != nil {
 		return nil, err
 	}

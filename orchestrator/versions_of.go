@@ -3,16 +3,14 @@ package orchestrator
 import (
 	"slices"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"tumbler/fsm"
 )
 
 // VersionsOf returns when each version of a managed key was made, or nil for a destroyed key or
 // another record. It does not check the record's tag. It implements fsm.VersionsOf.
 func VersionsOf(r *fsm.VaultRecord) (created []fsm.Time) {
-	var key Key
-	if r.Kind != fsm.KindManagedKey || cbor.Unmarshal(r.Body, &key) != nil || key.State == Destroyed {
+	key, err := kindFor[Key]().Peek(*r)
+	if err != nil || key.State == Destroyed {
 		return nil
 	}
 	for _, version := range key.Versions {
@@ -24,9 +22,9 @@ func VersionsOf(r *fsm.VaultRecord) (created []fsm.Time) {
 // LevelOf implements fsm.KeyTaker.LevelOf. A node of an earlier release would drop the mark of a
 // version, and nobody would find its key in AWS again.
 func LevelOf(r *fsm.VaultRecord) uint32 {
-	var key Key
+	key, err := kindFor[Key]().Peek(*r)
 	hasMark := func(v Version) bool { return v.Mark != "" }
-	if r.Kind == fsm.KindManagedKey && cbor.Unmarshal(r.Body, &key) == nil && slices.ContainsFunc(key.Versions, hasMark) {
+	if err == nil && slices.ContainsFunc(key.Versions, hasMark) {
 		return fsm.AuthorityLevel
 	}
 	return 0

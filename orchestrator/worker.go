@@ -148,7 +148,7 @@ func (d *distributor) takeLease(ctx context.Context) (until time.Time, err error
 			d.noteEarlierLease(time.Now().Add(min(0, time.Duration(l.Until-c.now()))))
 		}
 		l.Node, l.Until = d.cfg.Node, c.now()+fsm.Time(d.cfg.Lease)
-		if err = c.commit(changes{put: []record{l}}); err == nil {
+		if err = c.commit(changes{put: []entity{l}}); err == nil {
 			d.leaseRevision = l.revision + 1
 		}
 		return err

@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -40,7 +41,7 @@ type adapterBody struct {
 	Created     Change `cbor:"2,keyasint"`
 }
 
-type adapter = record[adapterBody]
+type adapter = record.Record[adapterBody]
 
 // Adapter describes an adapter.
 type Adapter struct {
@@ -53,7 +54,7 @@ type Adapter struct {
 }
 
 func describeAdapter(c *kms.Call, a *adapter) (out Adapter, err error) {
-	out = Adapter{ID: a.ID, RootKey: a.RootKey, Name: a.Name, Description: a.body.Description, Created: a.body.Created}
+	out = Adapter{ID: a.ID, RootKey: a.RootKey, Name: a.Name, Description: a.Content.Description, Created: a.Content.Created}
 	switch key, err := c.RootKey(kms.FormatID(a.RootKey), kms.Active, kms.Suspended, kms.Deactivated); {
 	case errors.Is(err, kms.ErrRecordNotAuthentic): // one damaged key must not hide the other adapters
 		out.RootKeyProblem = "Damaged"
@@ -80,7 +81,7 @@ func (s Service) run(ctx context.Context, caller kms.Caller, action kms.Action, 
 // inAdapter is like run, for a call about the adapter with this id or name.
 func (s Service) inAdapter(ctx context.Context, caller kms.Caller, action kms.Action, idOrName string, step func(*kms.Call, *adapter) error) error {
 	return s.run(ctx, caller, action, idOrName, func(c *kms.Call) error {
-		a, err := find[adapterBody](c, fsm.KindKMIPAdapter, fsm.ID{}, idOrName)
+		a, err := find(c, adapterKind, fsm.ID{}, idOrName)
 		if err == nil {
 			err = c.Audit(a.ID, "adapter "+a.Name)
 		}
@@ -125,10 +126,10 @@ func (s Service) CreateAdapter(ctx context.Context, caller kms.Caller, want NewA
 			return err
 		}
 		id := idOfRequest(c, caller, "adapter", want.Name, want.Description, want.RootKey)
-		a, err := load[adapterBody](c, fsm.KindKMIPAdapter, id)
-		if errors.Is(err, errNoRecord) {
-			a = &adapter{body: adapterBody{want.Description, changeByCaller(c)}}
-			a.VaultRecord = fsm.VaultRecord{ID: id, Kind: fsm.KindKMIPAdapter, Name: cmp.Or(want.Name, nameFor("kmip_adapter_", id))}
+		a, err := adapterKind.Load(c, id)
+		if errors.Is(err, record.ErrNotFound) {
+			name := cmp.Or(want.Name, nameFor("kmip_adapter_", id))
+			a = adapterKind.New(id, fsm.ID{}, name, adapterBody{want.Description, changeByCaller(c)})
 			err = createAdapter(c, a, want.RootKey)
 		}
 		if err == nil {
@@ -155,8 +156,8 @@ func createAdapter(c *kms.Call, a *adapter, rootKey string) error {
 	if err != nil {
 		return err
 	}
-	command := a.body.Created.command()
-	command.Put = []fsm.VaultRecord{a.next()}
+	command := a.Content.Created.command()
+	command.Put = []fsm.VaultRecord{a.Next()}
 	if err = c.Propose(command); errors.Is(err, fsm.ErrNameTaken) {
 		return ErrNotUnique.WithDetail("another KMIP adapter has the name %q", a.Name)
 	}
@@ -174,7 +175,7 @@ func (s Service) Adapters(ctx context.Context, caller kms.Caller, rootKey fsm.ID
 		if err != nil {
 			return err
 		}
-		found, err := loadPage[adapterBody](c, fsm.KindKMIPAdapter, ids, page)
+		found, err := loadPage(c, adapterKind, ids, page)
 		out, total = make([]Adapter, len(found)), len(ids)
 		for i := 0; i < len(found) && err == nil; i++ {
 			out[i], err = describeAdapter(c, found[i])
@@ -264,6 +265,6 @@ func (d *deletion) run(c *kms.Call, a *adapter) error {
 	if err != nil {
 		return err
 	}
-	records = append(records, a.revision())
+	records = append(records, a.AsRead()...)
 	return flush()
 }

@@ -31,7 +31,7 @@ func (c *call) attributesOf(o *object, withDigest bool) (attributes, error) {
 	if errors.Is(err, kms.ErrKeyState) || errors.Is(err, fsm.ErrQuarantined) { // the other attributes need no root key
 		return all, nil
 	}
-	shape, failed := ttlv.Decode(o.body.Shape)
+	shape, failed := ttlv.Decode(o.Content.Shape)
 	format := cmp.Or(shape.Field(ttlv.KeyBlock).Field(ttlv.KeyFormatType).Enum(), formatRaw)
 	all.add(nameDigest, ttlv.Structure(ttlv.AttributeValue, ttlv.Enum(ttlv.HashingAlgorithm, hashSHA256),
 		ttlv.Bytes(ttlv.DigestValue, digest), ttlv.Enum(ttlv.KeyFormatType, format).If(c.Minor > 0)))

@@ -14,6 +14,7 @@ import (
 
 	"tumbler/certificate"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/internal/textfile"
 	"tumbler/kms"
 )
@@ -49,9 +50,9 @@ type Certificate struct {
 	PEM     string
 }
 
-func describeCertificate(r *record[certificateBody]) (Certificate, error) {
-	parsed, err := x509.ParseCertificate(r.body.DER)
-	return Certificate{r.ID, r.Name, parsed, r.body.Created, cmp.Or(r.body.PEM, toPEM(r.body.DER))}, err
+func describeCertificate(r *record.Record[certificateBody]) (Certificate, error) {
+	parsed, err := x509.ParseCertificate(r.Content.DER)
+	return Certificate{r.ID, r.Name, parsed, r.Content.Created, cmp.Or(r.Content.PEM, toPEM(r.Content.DER))}, err
 }
 
 func toPEM(der []byte) string {
@@ -104,19 +105,19 @@ func (s Service) AddCertificate(ctx context.Context, caller kms.Caller, adapterN
 			return err
 		}
 		id := idOf(parsed.Raw)
-		want := fsm.VaultRecord{ID: id, Kind: fsm.KindKMIPCertificate, Vault: a.ID, Name: cmp.Or(name, nameFor("kmip_cert_", id))}
-		if err := c.Audit(id, fmt.Sprintf("certificate %s of adapter %s, with the SHA-256 %x", want.Name, a.Name, sha256.Sum256(parsed.Raw))); err != nil {
+		name := cmp.Or(name, nameFor("kmip_cert_", id))
+		if err := c.Audit(id, fmt.Sprintf("certificate %s of adapter %s, with the SHA-256 %x", name, a.Name, sha256.Sum256(parsed.Raw))); err != nil {
 			return err
 		}
-		r, err := load[certificateBody](c, fsm.KindKMIPCertificate, id)
-		if errors.Is(err, errNoRecord) {
-			r = &record[certificateBody]{want, certificateBody{DER: parsed.Raw, Created: changeByCaller(c), PEM: ownLayout(text, parsed.Raw)}}
+		r, err := certificateKind.Load(c, id)
+		if errors.Is(err, record.ErrNotFound) {
+			r = certificateKind.New(id, a.ID, name, certificateBody{DER: parsed.Raw, Created: changeByCaller(c), PEM: ownLayout(text, parsed.Raw)})
 			err = addCertificate(c, r)
 		}
 		if err != nil {
 			return err
 		}
-		if r.Vault != a.ID || r.Name != want.Name {
+		if r.Vault != a.ID || r.Name != name {
 			return ErrNotUnique.WithDetail("this certificate is registered already, with the name %s in adapter %s: delete it there, or make another one", r.Name, kms.FormatID(r.Vault))
 		}
 		out, err = describeCertificate(r)
@@ -125,7 +126,7 @@ func (s Service) AddCertificate(ctx context.Context, caller kms.Caller, adapterN
 	return out, err
 }
 
-func addCertificate(c *kms.Call, r *record[certificateBody]) error {
+func addCertificate(c *kms.Call, r *record.Record[certificateBody]) error {
 	others, err := c.View().VaultRecords(fsm.KindKMIPCertificate, r.Vault)
 	if err != nil {
 		return err
@@ -137,9 +138,9 @@ func addCertificate(c *kms.Call, r *record[certificateBody]) error {
 	if err != nil {
 		return err
 	}
-	r.body.Stamp = lockout.Stamp
-	command := r.body.Created.command()
-	command.Put = []fsm.VaultRecord{r.next()}
+	r.Content.Stamp = lockout.Stamp
+	command := r.Content.Created.command()
+	command.Put = []fsm.VaultRecord{r.Next()}
 	if err = c.Propose(command); errors.Is(err, fsm.ErrNameTaken) {
 		return ErrNotUnique.WithDetail("another certificate of the adapter has the name %q", r.Name)
 	}
@@ -153,7 +154,7 @@ func (s Service) Certificates(ctx context.Context, caller kms.Caller, adapterNam
 		if err != nil {
 			return err
 		}
-		found, err := loadPage[certificateBody](c, fsm.KindKMIPCertificate, ids, page)
+		found, err := loadPage(c, certificateKind, ids, page)
 		out, total = make([]Certificate, len(found)), len(ids)
 		for i := 0; i < len(found) && err == nil; i++ {
 			out[i], err = describeCertificate(found[i])
@@ -166,7 +167,7 @@ func (s Service) Certificates(ctx context.Context, caller kms.Caller, adapterNam
 // Certificate returns the certificate with this id or name.
 func (s Service) Certificate(ctx context.Context, caller kms.Caller, adapterName, idOrName string) (out Certificate, err error) {
 	err = s.inAdapter(ctx, caller, kms.ActionReadKMIP, adapterName, func(c *kms.Call, a *adapter) error {
-		r, err := find[certificateBody](c, fsm.KindKMIPCertificate, a.ID, idOrName)
+		r, err := find(c, certificateKind, a.ID, idOrName)
 		if err == nil {
 			out, err = describeCertificate(r)
 		}
@@ -179,7 +180,7 @@ func (s Service) Certificate(ctx context.Context, caller kms.Caller, adapterName
 // that is open.
 func (s Service) DeleteCertificate(ctx context.Context, caller kms.Caller, adapterName, idOrName string) error {
 	return s.inAdapter(ctx, caller, kms.ActionDeleteKMIPCertificate, adapterName, func(c *kms.Call, a *adapter) error {
-		r, err := find[certificateBody](c, fsm.KindKMIPCertificate, a.ID, idOrName)
+		r, err := find(c, certificateKind, a.ID, idOrName)
 		if err == nil {
 			err = c.Audit(r.ID, fmt.Sprintf("certificate %s of adapter %s", r.Name, a.Name))
 		}
@@ -187,7 +188,7 @@ func (s Service) DeleteCertificate(ctx context.Context, caller kms.Caller, adapt
 			return err
 		}
 		command := changeByCaller(c).command()
-		command.Delete = []fsm.RecordRevision{r.revision()}
+		command.Delete = r.AsRead()
 		return c.Propose(command)
 	})
 }
@@ -212,15 +213,15 @@ type member struct {
 // identify returns ErrUnknownClient unless a client may call. The member is not zero if its
 // certificate is registered.
 func identify(c *kms.Call, client Client) (m member, err error) {
-	r, err := load[certificateBody](c, fsm.KindKMIPCertificate, client.id)
-	if errors.Is(err, errNoRecord) || err == nil && !bytes.Equal(r.body.DER, client.certificate.Raw) {
+	r, err := certificateKind.Load(c, client.id)
+	if errors.Is(err, record.ErrNotFound) || err == nil && !bytes.Equal(r.Content.DER, client.certificate.Raw) {
 		return m, ErrUnknownClient.WithDetail("no KMIP adapter has the certificate with the SHA-256 %x: register it with `tumbler kmip client add`",
 			sha256.Sum256(client.certificate.Raw))
 	}
 	if err != nil {
 		return m, err
 	}
-	if m.adapter, err = load[adapterBody](c, fsm.KindKMIPAdapter, r.Vault); errors.Is(err, errNoRecord) {
+	if m.adapter, err = adapterKind.Load(c, r.Vault); errors.Is(err, record.ErrNotFound) {
 		return m, ErrUnknownClient.WithDetail("the adapter of this certificate was deleted")
 	} else if err != nil {
 		return m, err

@@ -101,8 +101,9 @@ func (c *call) newObject(t ObjectType, all attributes, shape ttlv.Item, isRegist
 		all.setDefault(nameOriginalDate, dateOf(created.At))
 		all.set(nameGenerator, ttlv.Structure(ttlv.AttributeValue, ttlv.Enum(ttlv.RNGAlgorithm, unspecified)))
 	}
-	r := fsm.VaultRecord{ID: kms.NewID(), Kind: fsm.KindKMIPObject, Vault: c.adapter.ID, RootKey: c.adapter.RootKey}
-	return &object{&record[objectBody]{r, objectBody{Shape: shape.Encode(), Created: created}}, all}
+	r := objectKind.New(kms.NewID(), c.adapter.ID, "", objectBody{Shape: shape.Encode(), Created: created})
+	r.RootKey = c.adapter.RootKey
+	return &object{r, all}
 }
 
 // add encrypts the values of new objects, stores the objects, and responds with fields. The first
@@ -122,9 +123,9 @@ func (c *call) add(objects []*object, values []cryptounit.ObjectValue, fields ..
 	stamp, err := stampOfNewObjects(c.View(), c.adapter.ID, key.CurrentVersion())
 	for i := 0; i < len(objects) && err == nil; i++ {
 		o := objects[i]
-		o.KeyVersion, o.RootVersion, o.body.Stamp = key.CurrentVersion().Number, key.CurrentVersion().ID, stamp
+		o.KeyVersion, o.RootVersion, o.Content.Stamp = key.CurrentVersion().Number, key.CurrentVersion().ID, stamp
 		err = cmp.Or(o.attributes.checkLimits(), c.WithRootKey(key, o.KeyVersion, func(unit *cryptounit.Unit, root cryptounit.KeyBlob) (err error) {
-			o.body.Sealed, err = unit.SealObject(root, o.ID, values[i])
+			o.Content.Sealed, err = unit.SealObject(root, o.ID, values[i])
 			return err
 		}))
 	}

@@ -115,7 +115,7 @@ func (c *call) newCipher(f ck.Function) (ci cipher, err error) {
 	if parameters.IsAbsent() {
 		parameters = o.attributes.value(nameParameters)
 	}
-	shape, err := ttlv.Decode(o.body.Shape)
+	shape, err := ttlv.Decode(o.Content.Shape)
 	if err := cmp.Or(err, check(parameters, cryptographicParameters...)); err != nil {
 		return ci, err
 	}

@@ -5,8 +5,8 @@ import "tumbler/fsm"
 // IsCertificateExposed reports whether the intruder of a break-in may have registered a
 // certificate.
 func IsCertificateExposed(stored fsm.VaultRecord, lockout fsm.Lockout) bool {
-	r := record[certificateBody]{VaultRecord: stored}
-	return r.decode() != nil || lockout.ExposesStamped(r.body.Stamp)
+	body, err := certificateKind.Peek(stored)
+	return err != nil || lockout.ExposesStamped(body.Stamp)
 }
 
 // ExposedObject describes an object for people, and reports whether the intruder may have its
@@ -16,7 +16,7 @@ func ExposedObject(stored fsm.VaultRecord, lockout fsm.Lockout) (description str
 	if err != nil {
 		return "malformed object", true
 	}
-	return o.describe(), !o.isDestroyed() && lockout.ExposesStamped(o.body.Stamp)
+	return o.describe(), !o.isDestroyed() && lockout.ExposesStamped(o.Content.Stamp)
 }
 
 // stampOfNewObjects returns the stamp of the lockout if the intruder can reach a new object neither

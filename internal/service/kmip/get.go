@@ -78,7 +78,7 @@ func (o *object) hasDigest() bool {
 
 // open returns the structure of an object with its value.
 func (o *object) open(c *call) (whole ttlv.Item, err error) {
-	if whole, err = ttlv.Decode(slices.Clone(o.body.Shape)); err != nil {
+	if whole, err = ttlv.Decode(slices.Clone(o.Content.Shape)); err != nil {
 		return whole, err
 	}
 	value, err := o.withValue(c.Call, (*cryptounit.Unit).OpenObject)
@@ -105,7 +105,7 @@ func (c *call) noteServed(o *object) {
 	defer own.End()
 	o.attributes.set(nameFresh, ttlv.Boolean(ttlv.AttributeValue, false))
 	command := c.change().command()
-	command.Put = []fsm.VaultRecord{o.next()}
+	command.Put = []fsm.VaultRecord{o.Next()}
 	_ = own.Propose(command)
 }
 

@@ -30,10 +30,10 @@ type Object struct {
 func (o *object) summary(now time.Time) Object {
 	out := Object{
 		ID: o.ID, Type: o.objectType(), State: o.state(now), Name: o.attributes.value(nameName).Field(ttlv.NameValue).Text(),
-		Created: o.body.Created, Updated: o.body.Updated, Destroyed: o.body.Destroyed,
+		Created: o.Content.Created, Updated: o.Content.Updated, Destroyed: o.Content.Destroyed,
 	}
 	if o.isDestroyed() {
-		out.RestoreUntil = o.body.Destroyed.At.Time().Add(RestoreTime)
+		out.RestoreUntil = o.Content.Destroyed.At.Time().Add(RestoreTime)
 	}
 	return out
 }
@@ -54,7 +54,7 @@ func (s Service) Objects(ctx context.Context, caller kms.Caller, adapterName str
 		if err != nil {
 			return err
 		}
-		found, err := loadPage[objectBody](c, fsm.KindKMIPObject, ids, q.Page)
+		found, err := loadPage(c, objectKind, ids, q.Page)
 		out, total = nil, len(ids)
 		for _, r := range found {
 			o, err := toObject(r)
@@ -181,7 +181,7 @@ func (s Service) DeleteObject(ctx context.Context, caller kms.Caller, adapterNam
 			return err
 		}
 		command := changeByCaller(c).command()
-		command.Delete = []fsm.RecordRevision{o.revision()}
+		command.Delete = o.AsRead()
 		return c.Propose(command)
 	})
 }
@@ -202,14 +202,14 @@ func (s Service) RestoreObject(ctx context.Context, caller kms.Caller, adapterNa
 			return nil
 		}
 		by := changeByCaller(c)
-		o.body.Destroyed = Change{}
+		o.Content.Destroyed = Change{}
 		o.attributes = slices.DeleteFunc(o.attributes, func(a attribute) bool { return slices.Contains(undone, a.name) })
 		if activate && !o.hasReached(nameActivationDate, c.Now()) {
 			o.attributes.set(nameActivationDate, dateOf(by.At))
 		}
 		o.noteChange(by)
 		command := by.command()
-		command.Put, out = []fsm.VaultRecord{o.next()}, o.summary(c.Now())
+		command.Put, out = []fsm.VaultRecord{o.Next()}, o.summary(c.Now())
 		return c.Propose(command)
 	})
 	return out, err

@@ -75,7 +75,7 @@ func (c *call) destroy() error {
 	if o.state(c.Now()) == Active {
 		return ErrDenied.WithDetail("object %s is active: revoke it first", o.id())
 	}
-	o.body.Destroyed = c.change()
-	o.attributes.set(nameDestroyDate, dateOf(o.body.Destroyed.At))
+	o.Content.Destroyed = c.change()
+	o.attributes.set(nameDestroyDate, dateOf(o.Content.Destroyed.At))
 	return c.update(o)
 }

@@ -7,6 +7,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -96,8 +97,8 @@ func (m *maintenance) prepare(adapterID fsm.ID, plan func(*kms.Call, *adapter, *
 		return command, err
 	}
 	defer c.End()
-	a, err := load[adapterBody](c, fsm.KindKMIPAdapter, adapterID)
-	if errors.Is(err, errNoRecord) {
+	a, err := adapterKind.Load(c, adapterID)
+	if errors.Is(err, record.ErrNotFound) {
 		return command, nil
 	}
 	if command.At = fsm.TimeOf(c.Now()); err == nil {
@@ -117,8 +118,8 @@ func (m *maintenance) expire(c *kms.Call, a *adapter, command *fsm.ChangeVaults)
 		o, err := findObject(c, a.ID, kms.FormatID(id))
 		if err != nil {
 			m.stuck[id] = err
-		} else if m.stuck[id] == nil && o.isDestroyed() && o.body.Destroyed.At < before {
-			command.Delete = append(command.Delete, o.revision())
+		} else if m.stuck[id] == nil && o.isDestroyed() && o.Content.Destroyed.At < before {
+			command.Delete = append(command.Delete, o.AsRead()...)
 		}
 		return len(command.Delete) < m.limit, m.ctx.Err()
 	})
@@ -150,19 +151,19 @@ func (m *maintenance) move(c *kms.Call, a *adapter, command *fsm.ChangeVaults) e
 
 // reseal returns the record of an object under the current version of its root key.
 func reseal(c *kms.Call, key fsm.Key, id fsm.ID) (fsm.VaultRecord, error) {
-	r, err := load[objectBody](c, fsm.KindKMIPObject, id)
+	r, err := objectKind.Load(c, id)
 	if err != nil {
 		return fsm.VaultRecord{}, err
 	}
-	current, o := key.CurrentVersion().Number, &object{record: r}
+	current, o := key.CurrentVersion().Number, &object{Record: r}
 	err = c.WithRootKey(key, current, func(_ *cryptounit.Unit, to cryptounit.KeyBlob) error {
 		sealed, err := o.withValue(c, func(unit *cryptounit.Unit, from cryptounit.SealedObject) ([]byte, error) {
 			return unit.ResealObject(from, to)
 		})
 		if err == nil {
-			r.KeyVersion, r.RootVersion, r.body.Sealed = current, key.CurrentVersion().ID, sealed
+			r.KeyVersion, r.RootVersion, r.Content.Sealed = current, key.CurrentVersion().ID, sealed
 		}
 		return err
 	})
-	return r.next(), err
+	return r.Next(), err
 }

@@ -9,6 +9,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -72,12 +73,12 @@ type objectBody struct {
 }
 
 type object struct {
-	*record[objectBody]
+	*record.Record[objectBody]
 	attributes attributes
 }
 
-func toObject(r *record[objectBody]) (*object, error) {
-	template, err := ttlv.Decode(r.body.Attributes)
+func toObject(r *record.Record[objectBody]) (*object, error) {
+	template, err := ttlv.Decode(r.Content.Attributes)
 	o := &object{r, make(attributes, len(template.Items))}
 	for i, item := range template.Items {
 		o.attributes[i] = attributeOf(item)
@@ -85,18 +86,21 @@ func toObject(r *record[objectBody]) (*object, error) {
 	return o, err
 }
 
-// peek decodes an object without authenticating it.
+// peek decodes an object without authenticating it. The result cannot be stored.
 func peek(stored fsm.VaultRecord) (*object, error) {
-	r := &record[objectBody]{VaultRecord: stored}
-	if err := r.decode(); err != nil {
+	body, err := objectKind.Peek(stored)
+	if err != nil {
 		return nil, err
 	}
-	return toObject(r)
+	return toObject(&record.Record[objectBody]{VaultRecord: stored, Content: body})
 }
 
 // findObject returns an authentic object of an adapter, which may be destroyed.
 func findObject(c *kms.Call, adapter fsm.ID, id string) (*object, error) {
-	r, err := find[objectBody](c, fsm.KindKMIPObject, adapter, id)
+	if _, isID := kms.ParseID(id); !isID { // the name of an object's record only sorts it
+		return nil, notFound(c, objectKind.Number, id)
+	}
+	r, err := find(c, objectKind, adapter, id)
 	if err != nil {
 		return nil, err
 	}
@@ -109,13 +113,13 @@ func (o *object) objectType() ObjectType {
 	return ObjectType(o.attributes.value(nameObjectType).Enum())
 }
 
-func (o *object) isDestroyed() bool { return o.body.Destroyed.At != 0 }
+func (o *object) isDestroyed() bool { return o.Content.Destroyed.At != 0 }
 
 // hasReached reports whether an attribute has a date that is not in the future. The clock of the
 // node that made the last change may be ahead, so it counts too.
 func (o *object) hasReached(name string, now time.Time) bool {
 	date := o.attributes.value(name)
-	return !date.IsAbsent() && date.Int() <= max(now.Unix(), o.body.Updated.At.Time().Unix())
+	return !date.IsAbsent() && date.Int() <= max(now.Unix(), o.Content.Updated.At.Time().Unix())
 }
 
 // state follows from the dates, so no node has to act when one of them comes.
@@ -160,22 +164,22 @@ func eachLiveObject(view *fsm.View, adapter fsm.ID, visit func(fsm.ID) (bool, er
 	})
 }
 
-// next returns the record that stores the object. Its name sorts the newest object first, and
+// Next returns the record that stores the object. Its name sorts the newest object first, and
 // destroyed ones by their end.
-func (o *object) next() fsm.VaultRecord {
-	o.body.Attributes = ttlv.Structure(ttlv.TemplateAttribute, o.attributes.items()...).Encode()
+func (o *object) Next() fsm.VaultRecord {
+	o.Content.Attributes = ttlv.Structure(ttlv.TemplateAttribute, o.attributes.items()...).Encode()
 	if o.isDestroyed() {
-		o.Name, o.Terms = destroyedName(o.body.Destroyed.At)+o.id(), nil
+		o.Name, o.Terms = destroyedName(o.Content.Destroyed.At)+o.id(), nil
 	} else {
-		o.Name, o.Terms = fmt.Sprintf("%016x%s", math.MaxInt64-uint64(o.body.Created.At), o.id()), o.attributes.terms()
+		o.Name, o.Terms = fmt.Sprintf("%016x%s", math.MaxInt64-uint64(o.Content.Created.At), o.id()), o.attributes.terms()
 	}
-	return o.record.next()
+	return o.Record.Next()
 }
 
 // noteChange records who changes the object.
 func (o *object) noteChange(by Change) {
-	by.At = max(by.At, o.body.Updated.At) // see hasReached
-	o.body.Updated = by
+	by.At = max(by.At, o.Content.Updated.At) // see hasReached
+	o.Content.Updated = by
 	o.attributes.set(nameLastChangeDate, dateOf(by.At))
 }
 
@@ -208,7 +212,7 @@ func (o *object) withValue(c *kms.Call, use func(*cryptounit.Unit, cryptounit.Se
 		return nil, err
 	}
 	err = c.WithRootKey(key, o.KeyVersion, func(unit *cryptounit.Unit, root cryptounit.KeyBlob) (err error) {
-		out, err = use(unit, cryptounit.SealedObject{Root: root, ID: o.ID, Sealed: o.body.Sealed})
+		out, err = use(unit, cryptounit.SealedObject{Root: root, ID: o.ID, Sealed: o.Content.Sealed})
 		return err
 	})
 	if o.KeyVersion < key.MinVersion { // key may be from a newer view, in which the object was rewrapped

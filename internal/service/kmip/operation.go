@@ -202,10 +202,10 @@ func (c *call) commit(objects []*object, fields ...ttlv.Item) error {
 	command.Grows = c.Operation == AddAttribute || c.Operation == ModifyAttribute
 	for _, o := range objects {
 		o.noteChange(c.change())
-		command.Put = append(command.Put, o.next())
+		command.Put = append(command.Put, o.Next())
 	}
 	if c.id == (fsm.ID{}) { // so that of two calls of Service.CreateKey at once, one checks its name again
-		command.Put = append(command.Put, c.adapter.next())
+		command.Put = append(command.Put, c.adapter.Next())
 	}
 	return c.Propose(command)
 }
@@ -238,7 +238,7 @@ func (c *call) object(detail string) (*object, error) {
 	o, err := c.anyObject(detail)
 	if err == nil && o.isDestroyed() {
 		err = ErrNotFound.WithDetail("object %s was destroyed. Until %s, a Manager can restore it with `tumbler kmip object restore`",
-			o.id(), o.body.Destroyed.At.Time().Add(RestoreTime).Format("2006-01-02"))
+			o.id(), o.Content.Destroyed.At.Time().Add(RestoreTime).Format("2006-01-02"))
 	}
 	return o, err
 }

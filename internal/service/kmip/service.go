@@ -17,9 +17,8 @@ package kmip
 import (
 	"errors"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"tumbler/fsm"
+	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
 
@@ -69,62 +68,32 @@ func (c Change) command() *fsm.ChangeVaults {
 	return &fsm.ChangeVaults{By: "KMIP client", At: c.At, Expect: []fsm.RecordRevision{{ID: c.Certificate, Revision: 1}}}
 }
 
-// record is a record of the state with its decoded body.
-type record[Body any] struct {
-	fsm.VaultRecord
-	body Body
-}
+// The kinds of records.
+var (
+	adapterKind     = record.Kind[adapterBody]{Number: fsm.KindKMIPAdapter, HideMisplaced: true}
+	certificateKind = record.Kind[certificateBody]{Number: fsm.KindKMIPCertificate, HideMisplaced: true}
+	objectKind      = record.Kind[objectBody]{Number: fsm.KindKMIPObject, HideMisplaced: true}
+)
 
-func (r *record[Body]) decode() error { return cbor.Unmarshal(r.Body, &r.body) }
-
-// next returns the record that stores r.body.
-func (r *record[Body]) next() fsm.VaultRecord {
-	next := r.VaultRecord
-	next.Revision++
-	next.Body, _ = cbor.Marshal(&r.body) // the bodies of this package always encode
-	return next
-}
-
-func (r *record[Body]) revision() fsm.RecordRevision {
-	return fsm.RecordRevision{ID: r.ID, Revision: r.Revision}
-}
-
-// errNoRecord is replaced by an ErrNotFound that names what the caller has asked for.
-var errNoRecord = ErrNotFound.WithDetail("the record does not exist")
-
-// load returns the authentic record with this id and kind, or errNoRecord.
-func load[Body any](c *kms.Call, kind fsm.RecordKind, id fsm.ID) (*record[Body], error) {
-	stored, err := c.View().VaultRecord(id)
-	switch {
-	case errors.Is(err, fsm.ErrNotFound), err == nil && (stored.Kind != kind || stored.ID != id):
-		return nil, errNoRecord
-	case err != nil:
-		return nil, err
-	}
-	if err := c.Authenticate(stored); err != nil {
-		return nil, err
-	}
-	r := &record[Body]{VaultRecord: stored}
-	return r, r.decode()
-}
-
-// find is like load for a record in an adapter, by its id or its name. For an adapter itself,
+// find returns a record of an adapter by its id or its name, or ErrNotFound. For an adapter itself,
 // adapter is zero.
-func find[Body any](c *kms.Call, kind fsm.RecordKind, adapter fsm.ID, idOrName string) (_ *record[Body], err error) {
-	id, isID := kms.ParseID(idOrName)
-	if !isID && kind != fsm.KindKMIPObject {
-		if id, err = c.View().VaultRecordByName(kind, adapter, idOrName); err != nil && !errors.Is(err, fsm.ErrNotFound) {
-			return nil, err
-		}
+func find[Body any](c *kms.Call, kind record.Kind[Body], adapter fsm.ID, idOrName string) (r *record.Record[Body], err error) {
+	if id, isID := kms.ParseID(idOrName); isID {
+		r, err = kind.LoadIn(c, adapter, id)
+	} else {
+		r, err = kind.ByName(c, adapter, idOrName)
 	}
-	r, err := load[Body](c, kind, id)
-	if !errors.Is(err, errNoRecord) && (err != nil || r.Vault == adapter && (isID || r.Name == idOrName)) {
-		return r, err
+	if errors.Is(err, record.ErrNotFound) {
+		return nil, notFound(c, kind.Number, idOrName)
 	}
+	return r, err
+}
+
+func notFound(c *kms.Call, kind fsm.RecordKind, idOrName string) error {
 	what := map[fsm.RecordKind]string{
 		fsm.KindKMIPAdapter: "the instance has no KMIP adapter", fsm.KindKMIPCertificate: "the adapter has no certificate", fsm.KindKMIPObject: "the adapter has no object",
 	}
-	return nil, ErrNotFound.WithDetail("%s %.64q%s", what[kind], idOrName, lossNote(c))
+	return ErrNotFound.WithDetail("%s %.64q%s", what[kind], idOrName, lossNote(c))
 }
 
 // lossNote returns what a caller should know about a missing record if the cluster was restored.
@@ -149,13 +118,13 @@ func (p Page) contains(position int) bool {
 }
 
 // loadPage returns the records with those of the ids that are on a page.
-func loadPage[Body any](c *kms.Call, kind fsm.RecordKind, ids []fsm.ID, page Page) (found []*record[Body], err error) {
+func loadPage[Body any](c *kms.Call, kind record.Kind[Body], ids []fsm.ID, page Page) (found []*record.Record[Body], err error) {
 	for i, id := range ids {
 		if !page.contains(i) {
 			continue
 		}
-		r, err := load[Body](c, kind, id)
-		if errors.Is(err, errNoRecord) { // an authentication has brought a newer view
+		r, err := kind.Load(c, id)
+		if errors.Is(err, record.ErrNotFound) { // an authentication has brought a newer view
 			return nil, fsm.ErrRecordChanged
 		}
 		if err != nil {
