@@ -44,32 +44,25 @@ type fixture struct {
 	login  ep11.Login
 }
 
-type noAuditor struct{}
-
-func (noAuditor) Record(context.Context, kms.Event) error { return nil }
-
 func newFixture(t *testing.T) fixture { return newFixtureAtLevel(t, fsm.FeatureLevel) }
 
 func newFixtureAtLevel(t *testing.T, level uint32) fixture {
 	t.Parallel()
 	f := fixture{t: t, ctx: t.Context(), cluster: testcluster.New(t, testcluster.Options{FeatureLevel: level}), clock: new(atomic.Int64)}
 	f.node = f.cluster.Nodes[0]
-	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.clock.Load())) }
+	f.cluster.RunAhead(f.clock)
 	return f.restarted().withSecret(f.cluster.APIKey).inNewToken("first")
 }
 
 // restarted returns the fixture with new services, whose caches are empty.
 func (f fixture) restarted() fixture {
-	service, err := kms.New(kms.Config{Proposer: f.node, Reader: f.node, Unit: f.node.Unit, Auditor: noAuditor{}, Now: f.cluster.Now, RetryTimeout: time.Minute})
-	f.check(err)
-	f.kms, f.Service = service, ep11.New(service)
+	f.kms = f.node.NewKMS(kms.Config{RetryTimeout: time.Minute})
+	f.Service = ep11.New(f.kms)
 	return f
 }
 
 func (f fixture) withSecret(secret string) fixture {
-	token, err := f.kms.IssueToken(f.ctx, secret, kms.Caller{})
-	f.check(err)
-	f.caller = kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	f.caller = f.cluster.SignIn(f.ctx, f.kms, secret)
 	return f
 }
 

@@ -37,9 +37,8 @@ func TestSealingWithATransitEngine(t *testing.T) {
 	t.Parallel()
 	var passed atomic.Int64
 	other, dir := testcluster.New(t, testcluster.Options{}), t.TempDir()
-	other.Now = func() time.Time { return time.Now().Add(time.Duration(passed.Load())) }
-	service, err := kms.New(kms.Config{Proposer: other.Nodes[0], Reader: other.Nodes[0], Unit: other.Nodes[0].Unit, Auditor: rest.Auditor{}, Now: other.Now})
-	require.NoError(t, err)
+	other.RunAhead(&passed)
+	service := other.Nodes[0].NewKMS(kms.Config{Auditor: rest.Auditor{}})
 	calls, _ := audittest.Open(t)
 	handler, err := rest.New(rest.Config{Service: service, Instance: kms.FormatID(testcluster.InstanceID), Audit: calls})
 	require.NoError(t, err)

@@ -1,11 +1,9 @@
 package orchestrator_test
 
 import (
-	"context"
 	"errors"
 	"net/http"
 	"net/http/httptest"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -21,6 +19,7 @@ import (
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/localkms"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 // fixture is an orchestrator on a cluster in memory, with one vault.
@@ -36,10 +35,6 @@ type fixture struct {
 	labels  int
 	stores  external.Settings
 }
-
-type discardAuditor struct{}
-
-func (discardAuditor) Record(context.Context, kms.Event) error { return nil }
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
@@ -57,7 +52,7 @@ func newFixtureFor(t *testing.T, stores external.Settings) *fixture {
 	t.Helper()
 	stores.PlainHTTPOnLoopback = true
 	f := &fixture{t: t, stores: stores, cluster: testcluster.New(t, testcluster.Options{})}
-	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.ahead.Load())) }
+	f.cluster.RunAhead(&f.ahead)
 	f.kms, f.service = f.servicesOf(0)
 	f.stop = f.run(f.service)
 	f.manager = f.signIn(fsm.Grant{Role: "Manager"})
@@ -67,28 +62,14 @@ func newFixtureFor(t *testing.T, stores external.Settings) *fixture {
 
 // servicesOf returns the services of a node.
 func (f *fixture) servicesOf(index int) (*kms.Service, *o.Service) {
-	node := f.cluster.Nodes[index]
-	keys, err := kms.New(kms.Config{
-		Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}, Now: f.cluster.Now, TokenLifetime: 1000 * 24 * time.Hour, RetryTimeout: time.Minute,
+	all := services.New(f.t, f.cluster.Nodes[index], services.Config{
+		KMS:          kms.Config{TokenLifetime: 1000 * 24 * time.Hour, RetryTimeout: time.Minute},
+		Orchestrator: o.Config{Open: external.Opener(f.stores), Wait: time.Minute, Lease: time.Minute},
 	})
-	f.check(err)
-	open := external.Opener(f.stores)
-	service, err := o.New(o.Config{KMS: keys, Node: uint32(index + 1), Open: open, Wait: time.Minute, Lease: time.Minute})
-	f.check(err)
-	return keys, service
+	return all.KMS, all.Orchestrator
 }
 
-func (f *fixture) run(service *o.Service) (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() { service.Run(ctx, func() bool { return true }) })
-	stop = func() {
-		cancel()
-		running.Wait()
-	}
-	f.t.Cleanup(stop)
-	return stop
-}
+func (f *fixture) run(service *o.Service) (stop func()) { return services.Distribute(f.t, service) }
 
 func (f *fixture) check(err error) {
 	f.t.Helper()
@@ -100,9 +81,7 @@ func (f *fixture) check(err error) {
 func (f *fixture) signIn(grants ...fsm.Grant) kms.Caller {
 	f.t.Helper()
 	_, secret := f.cluster.NewAPIKey(grants...)
-	token, err := f.kms.IssueToken(f.t.Context(), secret, kms.Caller{})
-	f.check(err)
-	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return f.cluster.SignIn(f.t.Context(), f.kms, secret)
 }
 
 // roleIn returns a caller with a role for one vault.
@@ -163,12 +142,12 @@ func newOtherCluster(t *testing.T) *otherCluster {
 	level.CI(t) // its import token needs an RSA key of 4096 bits
 	cluster, other := testcluster.New(t, testcluster.Options{}), &otherCluster{}
 	node := cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, EnableAfter: 1, RestoreAfter: 1})
+	service := node.NewKMS(kms.Config{Auditor: rest.Auditor{}, EnableAfter: 1, RestoreAfter: 1})
 	log, _ := audittest.Open(t)
-	handler, failed := rest.New(rest.Config{Service: service, Audit: log, Timeout: time.Minute, RejectReason: func() *kms.Error {
+	handler, err := rest.New(rest.Config{Service: service, Audit: log, Timeout: time.Minute, RejectReason: func() *kms.Error {
 		return map[bool]*kms.Error{true: kms.ErrUnavailable}[other.isDown.Load()]
 	}})
-	if err := errors.Join(err, failed); err != nil {
+	if err != nil {
 		t.Fatal(err)
 	}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -182,13 +161,12 @@ func newOtherCluster(t *testing.T) *otherCluster {
 		Type: keystore.TypeKMS, Variant: keystore.VariantKeyProtect, Endpoint: &server.URL, Instance: new(kms.FormatID(testcluster.InstanceID)),
 		Credentials: &keystore.Credentials{Secret: cluster.APIKey},
 	}
-	byHand, _ := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
-	token, err := byHand.IssueToken(t.Context(), cluster.APIKey, kms.Caller{})
-	caller := kms.Caller{Token: token.AccessToken, Instance: *other.fields.Instance}
+	byHand := node.NewKMS(kms.Config{})
+	caller := cluster.SignIn(t.Context(), byHand, cluster.APIKey)
 	// On a busy machine the import token can take longer than the orchestrator waits for a
 	// keystore.
-	if _, failed := byHand.CreateImportToken(t.Context(), caller, time.Hour, 500); errors.Join(err, failed) != nil {
-		t.Fatal(err, failed)
+	if _, err := byHand.CreateImportToken(t.Context(), caller, time.Hour, 500); err != nil {
+		t.Fatal(err)
 	}
 	other.disable = func(alias string) error { return byHand.Disable(t.Context(), caller, alias) }
 	return other

@@ -2,11 +2,8 @@ package grep11_test
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"maps"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -71,14 +68,12 @@ func newFixture(t testing.TB, changes ...func(*grep11.Server)) fixture {
 		t.Parallel()
 	}
 	f := fixture{t: t, cluster: testcluster.New(t, testcluster.Options{}), clock: new(atomic.Int64), rejectReason: new(atomic.Pointer[kms.Error]), ca: authority.New(t)}
-	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.clock.Load())) }
+	f.cluster.RunAhead(f.clock)
 	f.auditDir = t.TempDir()
 	log := audit.Open(audit.Config{Dir: f.auditDir, Unit: audittest.NewUnit(), Node: 1, MaxFileSize: 1 << 20, MaxFileAge: time.Hour})
 	f.closeAudit = sync.OnceValue(log.Close)
 	t.Cleanup(func() { f.check(f.closeAudit()) })
-	node := f.cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: call.Auditor{}, Now: f.cluster.Now})
-	f.check(err)
+	service := f.cluster.Nodes[0].NewKMS(kms.Config{Auditor: call.Auditor{}})
 	server := grep11.New(grep11.Config{
 		KMS: service, EP11: ep11.New(service), Audit: log, Requests: overload.NewRequestLimiter(), Instance: kms.FormatID(testcluster.InstanceID),
 		Logger: hclog.NewNullLogger(), RejectReason: f.rejectReason.Load, OnCall: func(kms.Action, int, time.Duration) {},
@@ -86,18 +81,8 @@ func newFixture(t testing.TB, changes ...func(*grep11.Server)) fixture {
 	for _, change := range changes {
 		change(server)
 	}
-	files := f.ca.Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth)
-	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
-	port, failed := net.Listen("tcp", "127.0.0.1:0")
-	f.check(err, failed)
-	go func() {
-		_ = server.Serve(overload.NewListener(port, overload.ListenerConfig{ // it ends when the server is closed
-			Connections: overload.NewConnections("test", func() overload.Limits {
-				return overload.Limits{Accepted: 99, Handshaking: 99, Anonymous: 99, Authenticated: 99, PerCaller: 99}
-			}),
-			TLS: &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, NextProtos: []string{"h2"}}, Timeout: time.Minute,
-		}))
-	}()
+	port := testcluster.Listen(t, testcluster.NodeTLS(t, f.ca, "h2"))
+	go func() { _ = server.Serve(port) }() // it ends when the server is closed
 	t.Cleanup(func() { server.Close(time.Minute) })
 	f.address, f.turns = port.Addr().String(), server.Turns()
 	return f.reconnected().withAPIKey(f.cluster.APIKey)

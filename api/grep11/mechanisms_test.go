@@ -1,7 +1,6 @@
 package grep11_test
 
 import (
-	"context"
 	"slices"
 	"testing"
 
@@ -14,13 +13,12 @@ import (
 
 func TestTheListOfMechanismsShowsThePolicy(t *testing.T) {
 	f := newFixture(t)
-	node, log := f.cluster.Nodes[0], new(lastEvent)
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: log})
-	f.check(err)
+	node, log := f.cluster.Nodes[0], new(testcluster.LastEvent)
+	service := node.NewKMS(kms.Config{Auditor: log})
 	caller := kms.Caller{Token: f.bearer, Instance: kms.FormatID(testcluster.InstanceID)}
 	f.check(service.SetMechanisms(t.Context(), caller, kms.MechanismChoice{Profile: "modern", Remove: []string{"P-224"}}))
-	if log.Detail != "mechanisms modern, without P-224" {
-		t.Errorf("the audit log got %q", log.Detail)
+	if log.Get().Detail != "mechanisms modern, without P-224" {
+		t.Errorf("the audit log got %q", log.Get().Detail)
 	}
 
 	des, rsa, ecdsa := mechanism.Number("CKM_DES3_CBC"), mechanism.Number("CKM_RSA_PKCS"), mechanism.Number("CKM_ECDSA")
@@ -35,11 +33,4 @@ func TestTheListOfMechanismsShowsThePolicy(t *testing.T) {
 			t.Errorf("%s: %v", mechanism.Name(number), info)
 		}
 	}
-}
-
-type lastEvent struct{ kms.Event }
-
-func (l *lastEvent) Record(_ context.Context, e kms.Event) error {
-	l.Event = e
-	return nil
 }

@@ -3,9 +3,7 @@ package kmip_test
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -47,25 +45,21 @@ type fixture struct {
 	conn     *kmipclient.Conn
 }
 
-type noAudit struct{}
-
-func (noAudit) Record(context.Context, kms.Event) error { return nil }
-
 func newFixture(t testing.TB, changes ...func(*kmip.Server)) fixture {
 	if t, ok := t.(*testing.T); ok {
 		t.Parallel()
 	}
 	f := fixture{t: t, cluster: testcluster.New(t, testcluster.Options{}), clock: new(atomic.Int64), ca: authority.New(t), auditDir: t.TempDir()}
-	f.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(f.clock.Load())) }
+	f.cluster.RunAhead(f.clock)
 	log := audit.Open(audit.Config{Dir: f.auditDir, Unit: audittest.NewUnit(), Node: 1, MaxFileSize: 1 << 20, MaxFileAge: time.Hour})
 	f.closeAudit = sync.OnceValue(log.Close)
 	t.Cleanup(func() { f.check(f.closeAudit()) })
 	node := f.cluster.Nodes[0]
-	config := kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: noAudit{}, Now: f.cluster.Now, EnableAfter: time.Nanosecond}
-	f.keys = must(kms.New(config))
+	config := kms.Config{EnableAfter: time.Nanosecond}
+	f.keys = node.NewKMS(config)
 	f.store, config.Auditor = kmipstore.New(f.keys), call.Auditor{}
 	f.server = kmip.New(kmip.Config{
-		KMS: must(kms.New(config)), Audit: log, Requests: overload.NewRequestLimiter(), Logger: hclog.NewNullLogger(),
+		KMS: node.NewKMS(config), Audit: log, Requests: overload.NewRequestLimiter(), Logger: hclog.NewNullLogger(),
 		RejectReason: func() *kms.Error { return nil },
 		OnCall: func(action kms.Action, status int, _ time.Duration) {
 			if status == 500 {
@@ -76,14 +70,9 @@ func newFixture(t testing.TB, changes ...func(*kmip.Server)) fixture {
 	for _, change := range changes {
 		change(f.server)
 	}
-	files := f.ca.Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth)
-	pair, port := must(tls.LoadX509KeyPair(files.Cert, files.Key)), must(net.Listen("tcp", "127.0.0.1:0"))
-	go f.server.Serve(overload.NewListener(port, overload.ListenerConfig{
-		Connections: overload.NewConnections("test", func() overload.Limits {
-			return overload.Limits{Accepted: 99, Handshaking: 99, Anonymous: 99, Authenticated: 99, PerCaller: 99}
-		}),
-		TLS: kmip.TLSConfig(func() []tls.Certificate { return []tls.Certificate{pair} }), Timeout: time.Minute,
-	}))
+	pairs := testcluster.NodeTLS(t, f.ca).Certificates
+	port := testcluster.Listen(t, kmip.TLSConfig(func() []tls.Certificate { return pairs }))
+	go f.server.Serve(port)
 	t.Cleanup(func() { f.server.Close(time.Minute) })
 	f.address = port.Addr().String()
 	return f.withAdapter("first")
@@ -104,7 +93,7 @@ func (f fixture) check(errs ...error) {
 }
 
 func (f fixture) callerWith(secret string) kms.Caller {
-	return kms.Caller{Token: must(f.keys.IssueToken(f.t.Context(), secret, kms.Caller{})).AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return f.cluster.SignIn(f.t.Context(), f.keys, secret)
 }
 
 func (f fixture) manager() kms.Caller { return f.callerWith(f.cluster.APIKey) }

@@ -200,7 +200,7 @@ func TestKMIPWaitsForItsFeatureLevel(t *testing.T) {
 	t.Parallel()
 	cluster := testcluster.New(t, testcluster.Options{FeatureLevel: fsm.KMIPLevel - 1})
 	node := cluster.Nodes[0]
-	f := fixture{t: t, cluster: cluster, keys: must(kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: noAudit{}}))}
+	f := fixture{t: t, cluster: cluster, keys: node.NewKMS(kms.Config{})}
 	_, err := store.New(f.keys).CreateAdapter(t.Context(), f.manager(), store.NewAdapter{RootKey: "any"})
 	f.is(err, kms.ErrTooEarly)
 	_, _, err = f.keys.CreateAPIKey(t.Context(), f.manager(), "early", []kms.Grant{{Role: kms.RoleKMIPAdapterManager}})

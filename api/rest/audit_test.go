@@ -141,10 +141,7 @@ func (s auditingProposer) Propose(ctx context.Context, command fsm.Command) (fsm
 func TestCreatingSystemKeysAddsNoAuditEntry(t *testing.T) {
 	cluster := testcluster.New(t, testcluster.Options{})
 	node := cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: auditingProposer{node}, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	service := node.NewKMS(kms.Config{Proposer: auditingProposer{node}, Auditor: rest.Auditor{}})
 	log, dir := audittest.Open(t)
 	entry := log.Begin("unknown", "cid", "127.0.0.1:1000")
 	if _, err := service.IssueToken(audit.WithCall(t.Context(), entry), cluster.APIKey, kms.Caller{}); err != nil {

@@ -35,14 +35,11 @@ type tokenResponse struct {
 func newServerWithAPIKey(t testing.TB, role kms.Role) (server *Server, c Config, secret, auditDir string) {
 	t.Helper()
 	cluster := testcluster.New(t, testcluster.Options{})
-	node := cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: Auditor{}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	service := cluster.Nodes[0].NewKMS(kms.Config{Auditor: Auditor{}})
 	log, auditDir := audittest.Open(t)
 	c = Config{Service: service, Audit: log}
-	if server, err = New(c); err != nil {
+	server, err := New(c)
+	if err != nil {
 		t.Fatal(err)
 	}
 	_, secret = cluster.NewAPIKey(fsm.Grant{Role: string(role)})

@@ -23,6 +23,7 @@ import (
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 var instance = testcluster.InstanceID
@@ -63,18 +64,12 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 	s := &testServer{t: t, cluster: testcluster.New(t, o), clock: &atomic.Int64{}, tokens: map[kms.Role]string{}}
 	s.node = s.cluster.Nodes[0]
 	s.audit, s.auditDir = audittest.Open(t)
-	s.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(s.clock.Load())) }
-	service, err := kms.New(kms.Config{Proposer: s.node, Reader: s.node, Unit: s.node.Unit, Auditor: rest.Auditor{}, Now: s.cluster.Now})
-	if err != nil {
-		t.Fatal(err)
-	}
-	vaults, err := orchestrator.New(orchestrator.Config{KMS: service, Open: func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
-		return nil, keystore.ErrConfiguration
-	}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	handler, err := rest.New(rest.Config{Service: service, Orchestrator: vaults, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
+	s.cluster.RunAhead(s.clock)
+	all := services.New(t, s.node, services.Config{
+		KMS:          kms.Config{Auditor: rest.Auditor{}},
+		Orchestrator: orchestrator.Config{Open: services.FailingKeystores(keystore.ErrConfiguration)},
+	})
+	handler, err := rest.New(rest.Config{Service: all.KMS, Orchestrator: all.Orchestrator, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
 		Timeout: 10 * time.Minute, // a busy machine can need minutes for an RSA key of 4096 bits
 		Logger:  hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
 	if err != nil {
@@ -82,7 +77,7 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 	}
 	listener := httptest.NewTLSServer(handler)
 	t.Cleanup(listener.Close)
-	s.url, s.http, s.listener, s.service = listener.URL, listener.Client(), listener, service
+	s.url, s.http, s.listener, s.service = listener.URL, listener.Client(), listener, all.KMS
 	return s
 }
 

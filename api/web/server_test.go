@@ -27,6 +27,7 @@ import (
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 // testServer serves the pages of a cluster's first node.
@@ -50,7 +51,7 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 	t.Helper()
 	o.Operational, o.Administrators, o.SignatureThreshold = 2, 3, 2
 	s := &testServer{t: t, Cluster: testcluster.New(t, o)}
-	s.Now = func() time.Time { return time.Now().Add(time.Duration(s.clock.Load())) }
+	s.RunAhead(&s.clock)
 	var members []client.Member
 	for _, n := range s.Nodes {
 		members = append(members, client.Member{Number: n.Number, Voter: true, Alive: true, Leader: n.Number == 1})
@@ -59,28 +60,26 @@ func newTestServer(t *testing.T, o testcluster.Options, change ...func(*web.Conf
 	var log *audit.Log
 	log, s.auditDir = audittest.Open(t)
 	node := s.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: call.Auditor{}, Now: s.Now})
-	if err != nil {
-		t.Fatal(err)
-	}
+	all := services.New(t, node, services.Config{
+		KMS:          kms.Config{Auditor: call.Auditor{}},
+		Orchestrator: orchestrator.Config{Open: s.openKeystore},
+	})
+	s.service, s.vaults, s.audit = all.KMS, all.Orchestrator, log
 	cluster := admin.New(admin.Backend{State: node, Proposer: node, Node: fakeNode{}, Cluster: fakeMembers{server: s}, Audit: log, Now: s.Now,
 		AuditLogs: auditsearch.Cluster{Members: func() []uint32 { return []uint32{1} }, Ask: auditsearch.NewDirectory(s.auditDir).Ask},
 		BlobKeyID: func(blob []byte) string {
 			h, _ := cryptounit.ParseHeader(blob)
 			return h.Key.String()
 		}})
-	if s.vaults, err = orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Open: s.openKeystore}); err != nil {
-		t.Fatal(err)
-	}
-	config := web.Config{Service: service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load,
+	config := web.Config{Service: s.service, Orchestrator: s.vaults, Cluster: cluster, Audit: log, Instance: testcluster.InstanceID.String(), Now: s.Now, RejectReason: s.rejects.Load,
 		DismissThrough: cluster.DismissThrough, Status: cluster.Status, Certificates: cluster.Certificates, SearchAudit: cluster.SearchAudit}
 	for _, f := range change {
 		f(&config)
 	}
+	var err error
 	if s.web, err = web.New(config); err != nil {
 		t.Fatal(err)
 	}
-	s.service, s.audit = service, log
 	s.http = httptest.NewUnstartedServer(s.web)
 	s.http.EnableHTTP2 = true
 	s.http.StartTLS()
@@ -144,15 +143,11 @@ func (s *testServer) signInAs(role kms.Role) *browser { return s.signIn(fsm.Gran
 func (s *testServer) createKeys(n int) []string {
 	s.t.Helper()
 	ctx := audit.WithCall(s.t.Context(), s.audit.Begin("test", "", ""))
-	token, err := s.service.IssueToken(ctx, s.APIKey, kms.Caller{})
-	if err != nil {
-		s.t.Fatal(err)
-	}
 	keys := make([]kms.BulkKey, n)
 	for i := range keys {
 		keys[i].Name = fmt.Sprintf("key-%03d", i)
 	}
-	ids, err := s.service.CreateMany(ctx, kms.Caller{Token: token.AccessToken, Instance: testcluster.InstanceID.String()}, keys)
+	ids, err := s.service.CreateMany(ctx, s.SignIn(ctx, s.service, s.APIKey), keys)
 	if err != nil {
 		s.t.Fatal(err)
 	}

@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -19,6 +18,7 @@ import (
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 // newVault starts the distribution of keys. It returns a Manager, and the path of the vault
@@ -27,10 +27,7 @@ func newVault(t *testing.T) (s *testServer, b *browser, vault string) {
 	t.Helper()
 	s = newTestServer(t, testcluster.Options{})
 	b = s.signInAs(kms.RoleManager)
-	ctx, stop := context.WithCancel(t.Context())
-	var worker sync.WaitGroup
-	worker.Go(func() { s.vaults.Run(ctx, func() bool { return true }) })
-	t.Cleanup(func() { stop(); worker.Wait() })
+	services.Distribute(t, s.vaults)
 	return s, b, b.createVault(t)
 }
 

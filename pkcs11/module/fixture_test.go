@@ -2,9 +2,6 @@ package module_test
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
-	"net"
 	"os"
 	"sync/atomic"
 	"testing"
@@ -55,26 +52,20 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	t.Parallel()
 	f := &fixture{t: t, Cluster: testcluster.New(t, testcluster.Options{})}
-	f.Now = func() time.Time { return time.Now().Add(time.Duration(f.ahead.Load())) }
+	f.RunAhead(&f.ahead)
 	f.log, _ = audittest.Open(t)
-	node := f.Nodes[0]
-	f.keys = must(kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, Now: f.Now}))
+	f.keys = f.Nodes[0].NewKMS(kms.Config{Auditor: rest.Auditor{}})
 	server := grep11.New(grep11.Config{
 		KMS: f.keys, EP11: ep11.New(f.keys), Audit: f.log, Requests: overload.NewRequestLimiter(), Instance: kms.FormatID(testcluster.InstanceID),
 		Logger: hclog.NewNullLogger(), OnCall: func(kms.Action, int, time.Duration) {},
 		RejectReason: func() *kms.Error { f.calls.Add(1); return nil },
 	})
-	files, port := authority.New(t).Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth), must(net.Listen("tcp", "127.0.0.1:0"))
-	listener := overload.NewListener(port, overload.ListenerConfig{
-		Connections: overload.NewConnections("test", func() overload.Limits {
-			return overload.Limits{Accepted: 99, Handshaking: 99, Anonymous: 99, Authenticated: 99, PerCaller: 99}
-		}),
-		TLS: &tls.Config{Certificates: []tls.Certificate{must(tls.LoadX509KeyPair(files.Cert, files.Key))}, NextProtos: []string{"h2"}}, Timeout: time.Minute,
-	})
-	go func() { _ = server.Serve(listener) }() // it ends when the server is closed
+	ca := authority.New(t)
+	port := testcluster.Listen(t, testcluster.NodeTLS(t, ca, "h2"))
+	go func() { _ = server.Serve(port) }() // it ends when the server is closed
 	t.Cleanup(func() { server.Close(time.Minute) })
 	f.config = client.Config{
-		Nodes: []string{port.Addr().String()}, CA: string(must(os.ReadFile(files.CA))), APIKey: client.APIKey{Secret: f.APIKey}, Timeout: time.Minute,
+		Nodes: []string{port.Addr().String()}, CA: string(must(os.ReadFile(ca.File))), APIKey: client.APIKey{Secret: f.APIKey}, Timeout: time.Minute,
 	}
 	testtoken.New(t, f.Cluster, "first")
 	return f
@@ -105,7 +96,7 @@ func (f *fixture) ok(errs ...error) {
 // asManager returns the arguments for a call of a Manager that does not go through the module.
 func (f *fixture) asManager() (context.Context, kms.Caller) {
 	ctx := audit.WithCall(f.t.Context(), f.log.Begin("test", "", ""))
-	return ctx, kms.Caller{Token: must(f.keys.IssueToken(ctx, f.APIKey, kms.Caller{})).AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return ctx, f.SignIn(ctx, f.keys, f.APIKey)
 }
 
 // rotate takes a new rotation of the master key to a state.

@@ -2,10 +2,8 @@ package doors_test
 
 import (
 	"context"
-	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"regexp"
@@ -33,6 +31,7 @@ import (
 	"tumbler/tests/fixtures/authority"
 	"tumbler/tests/fixtures/issuer"
 	kc "tumbler/tests/fixtures/kmipclient"
+	"tumbler/tests/testcluster"
 )
 
 // send makes a call, and reports whether it has succeeded.
@@ -128,16 +127,9 @@ func (w *world) serveGREP11() {
 		KMS: w.kms, EP11: ep11.New(w.kms), Audit: w.audit, Requests: overload.NewRequestLimiter(), Instance: instance,
 		Logger: hclog.NewNullLogger(), RejectReason: func() *kms.Error { return nil }, OnCall: func(kms.Action, int, time.Duration) {},
 	})
-	ca, port := authority.New(w.t), must(net.Listen("tcp", "127.0.0.1:0"))
-	files := ca.Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth)
-	listener := overload.NewListener(port, overload.ListenerConfig{
-		Connections: overload.NewConnections("test", func() overload.Limits {
-			return overload.Limits{Accepted: 9, Handshaking: 9, Anonymous: 9, Authenticated: 9, PerCaller: 9}
-		}),
-		TLS:     &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{must(tls.LoadX509KeyPair(files.Cert, files.Key))}, NextProtos: []string{"h2"}},
-		Timeout: time.Minute,
-	})
-	go func() { _ = server.Serve(listener) }() // it ends when the server is closed
+	ca := authority.New(w.t)
+	port := testcluster.Listen(w.t, testcluster.NodeTLS(w.t, ca, "h2"))
+	go func() { _ = server.Serve(port) }() // it ends when the server is closed
 	w.t.Cleanup(func() { server.Close(time.Minute) })
 	w.grpc = must(grpc.NewClient(port.Addr().String(), grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(ca.Pool(), "")), grpc.WithNoProxy()))
 	w.t.Cleanup(func() { _ = w.grpc.Close() })

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"math/rand/v2"
 	"net/http"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -27,6 +26,7 @@ import (
 	"tumbler/tests/fixtures/issuer"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 const pin = "both teams know it"
@@ -72,17 +72,15 @@ func (w *world) context() context.Context {
 
 func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{Rand: rand.New(rand.NewPCG(seed, 0)), t: t, cluster: testcluster.New(t, testcluster.Options{}), http: http.NewServeMux(), model: newModel()}
-	w.cluster.Now = func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
+	w.cluster.RunAhead(&w.ahead)
 	w.audit, _ = audittest.Open(t)
-	node := w.cluster.Nodes[0]
-	w.kms = must(kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: w, Now: w.cluster.Now, RetryTimeout: time.Minute}))
-	w.kmip = kmipstore.New(w.kms)
-	vaults := must(orchestrator.New(orchestrator.Config{KMS: w.kms, Node: 1, Wait: time.Second, Open: func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
-		return nil, keystore.ErrConfiguration
-	}}))
-	var running sync.WaitGroup
-	running.Go(func() { vaults.Run(t.Context(), func() bool { return true }) })
-	t.Cleanup(running.Wait)
+	all := services.New(t, w.cluster.Nodes[0], services.Config{
+		KMS:          kms.Config{Auditor: w, RetryTimeout: time.Minute},
+		Orchestrator: orchestrator.Config{Wait: time.Second, Open: services.FailingKeystores(keystore.ErrConfiguration)},
+	})
+	w.kms, w.kmip = all.KMS, all.KMIP
+	vaults := all.Orchestrator
+	services.Distribute(t, vaults)
 	w.http.Handle("/", must(rest.New(rest.Config{Service: w.kms, Orchestrator: vaults, Instance: instance, Audit: w.audit, Timeout: 10 * time.Minute})))
 	w.http.Handle("/ui/", must(web.New(web.Config{Service: w.kms, Orchestrator: vaults, Cluster: noCluster{}, Audit: w.audit, Instance: instance, Now: w.cluster.Now})))
 	w.serveGREP11()

@@ -20,6 +20,7 @@ import (
 	"tumbler/orchestrator"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 var ownKeySeeds = flag.Uint64("own-key-seeds", 6, "number of clusters in TestOwnKeysWithFaults")
@@ -51,13 +52,13 @@ func TestOwnKeysWithFaults(t *testing.T) {
 
 // world is a cluster whose first node serves clients, with all that they have got acknowledged.
 type world struct {
-	*services
+	*servingNode
 	model
 	now     time.Time
 	t       *testing.T
 	rng     *rand.Rand
 	cluster *testcluster.Cluster
-	nodes   []*services
+	nodes   []*servingNode
 
 	vault, store string
 	rootKeys     []string
@@ -71,7 +72,7 @@ type world struct {
 	presented    string // the last credentials that the keystore has got
 }
 
-type services struct {
+type servingNode struct {
 	node   *testcluster.Node
 	kms    *kms.Service
 	vaults *orchestrator.Service
@@ -93,7 +94,7 @@ func newWorld(t *testing.T, seed uint64) *world {
 	for _, n := range w.cluster.Nodes {
 		w.nodes = append(w.nodes, w.newServices(n))
 	}
-	w.services = w.nodes[0]
+	w.servingNode = w.nodes[0]
 	w.vault = kms.FormatID(w.change(orchestrator.Request{Action: kms.ActionCreateVault, Name: new("v")}).Vault.ID)
 	w.store = kms.FormatID(w.change(orchestrator.Request{Action: kms.ActionCreateKeystore, ID: w.vault, Name: new("s"), Keystore: orchestrator.KeystoreFields{
 		Type: keystore.TypeAWS, Region: new("eu-west-2"), Groups: &[]string{"g"}, Credentials: &keystore.Credentials{ID: "id", Secret: w.credentials},
@@ -109,17 +110,17 @@ func newWorld(t *testing.T, seed uint64) *world {
 	return w
 }
 
-func (w *world) newServices(n *testcluster.Node) *services {
-	keys, err := kms.New(kms.Config{
-		Proposer: n, Reader: n, Unit: n.Unit, Auditor: w, RetryTimeout: time.Minute, Now: w.cluster.Now,
-		TokenLifetime: 10000 * time.Hour, // whoever has the token key can choose any expiry
-	})
-	vaults, failed := orchestrator.New(orchestrator.Config{KMS: keys, Open: func(_ keystore.Connection, c keystore.Credentials) (keystore.Keystore, error) {
+func (w *world) newServices(n *testcluster.Node) *servingNode {
+	open := func(_ keystore.Connection, c keystore.Credentials) (keystore.Keystore, error) {
 		w.presented = c.Secret
 		return openKeystore{}, nil
-	}})
-	w.check(err, failed)
-	return &services{n, keys, vaults, ep11.New(keys)}
+	}
+	const lifetime = 10000 * time.Hour // whoever has the token key can choose any expiry
+	all := services.New(w.t, n, services.Config{
+		KMS:          kms.Config{Auditor: w, RetryTimeout: time.Minute, TokenLifetime: lifetime},
+		Orchestrator: orchestrator.Config{Open: open},
+	})
+	return &servingNode{n, all.KMS, all.Orchestrator, all.EP11}
 }
 
 func (w *world) check(errs ...error) {
@@ -187,7 +188,7 @@ var errCrash = errors.New("the node crashes")
 
 // replace lets a node work on the replacement. Unless commands is negative, clients call meanwhile,
 // and the node crashes after that many commands.
-func (w *world) replace(s *services, commands int) {
+func (w *world) replace(s *servingNode, commands int) {
 	s.node.BeforePropose.Set(func(fsm.Command) error {
 		if commands == 0 {
 			return errCrash

@@ -131,7 +131,7 @@ func (w *world) wait() { w.now = w.now.Add(time.Duration(1+w.rng.IntN(6)) * 2 * 
 // restart restarts the node that serves clients. It loses its caches and its unsaved counts.
 func (w *world) restart() {
 	w.node.Restart()
-	*w.services = *w.newServices(w.node)
+	*w.servingNode = *w.newServices(w.node)
 	for i := range w.versions {
 		w.versions[i].encryptions = w.versions[i].saved
 	}

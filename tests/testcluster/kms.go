@@ -31,9 +31,9 @@ func (n *Node) NewKMS(config kms.Config) *kms.Service {
 
 // SignIn returns a caller with a new bearer token for the secret of an API key, such as c.APIKey.
 func (c *Cluster) SignIn(ctx context.Context, service *kms.Service, secret string) kms.Caller {
-	c.t.Helper()
 	token, err := service.IssueToken(ctx, secret, kms.Caller{})
 	if err != nil {
+		c.t.Helper() // only here: a fuzz target must not call it on a *testing.F
 		c.t.Fatal(err)
 	}
 	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(InstanceID)}

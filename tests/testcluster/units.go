@@ -2,17 +2,9 @@ package testcluster
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
-	"net"
-	"net/http"
-	"testing"
-	"time"
 
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
-	"tumbler/overload"
-	"tumbler/tests/fixtures/authority"
 )
 
 // Units calls the crypto units of a cluster. It implements admin.Units.
@@ -101,31 +93,4 @@ func (u Units) Refresh(ctx context.Context, units []uint32) (lowDisk []uint32, e
 		}
 	}
 	return nil, err
-}
-
-// Serve serves a handler as a node serves its API, until stop is called or the test ends.
-func Serve(t testing.TB, ca *authority.CA, handler http.Handler) (address string, stop func()) {
-	t.Helper()
-	files := ca.Issue("tumbler://node/1", x509.ExtKeyUsageServerAuth)
-	pair, err := tls.LoadX509KeyPair(files.Cert, files.Key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	inner, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	server := &http.Server{Handler: handler, ConnContext: overload.ConnContext}
-	go func() {
-		_ = server.Serve(overload.NewListener(inner, overload.ListenerConfig{ // it ends when the server is closed
-			Connections: overload.NewConnections("test", func() overload.Limits {
-				return overload.Limits{Accepted: 99, Handshaking: 99, Anonymous: 99, Authenticated: 99, PerCaller: 99}
-			}),
-			TLS:     &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, ClientCAs: ca.Pool(), ClientAuth: tls.VerifyClientCertIfGiven},
-			Timeout: time.Minute,
-		}))
-	}()
-	stop = func() { _ = server.Close() }
-	t.Cleanup(stop)
-	return inner.Addr().String(), stop
 }

@@ -33,11 +33,7 @@ func freeze(t *testing.T, c *testcluster.Cluster) *kms.Service {
 	t.Helper()
 	view := c.View()
 	t.Cleanup(func() { view.Close() })
-	service, err := kms.New(kms.Config{Proposer: c.Nodes[0], Reader: frozenState{view}, Unit: c.Nodes[0].Unit, Auditor: rest.Auditor{}, Now: c.Now})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return service
+	return c.Nodes[0].NewKMS(kms.Config{Reader: frozenState{view}, Auditor: rest.Auditor{}})
 }
 
 // createAdapters creates what the pages of KMIP show.

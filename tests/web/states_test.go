@@ -11,7 +11,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -26,6 +25,7 @@ import (
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 // now is the time on all pages, so that their pictures are always the same.
@@ -313,13 +313,13 @@ func TestEveryPage(t *testing.T) {
 	clock := before(4 * time.Minute)
 	c.Now = func() time.Time { return clock }
 	log, _ := audittest.Open(t)
-	node := c.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: rest.Auditor{}, Now: c.Now})
-	if err != nil {
-		t.Fatal(err)
-	}
+	node := services.New(t, c.Nodes[0], services.Config{
+		KMS:          kms.Config{Auditor: rest.Auditor{}},
+		Orchestrator: orchestrator.Config{Wait: time.Minute},
+	})
+	service, vaults := node.KMS, node.Orchestrator
 	ctx, caller := createKeys(t, service, log, c.APIKey)
-	vaults, paths := createVault(ctx, t, service, caller)
+	paths := createVault(ctx, t, vaults, caller)
 	createAccess(ctx, t, service, caller)
 	testtoken.New(t, c, "web").AddKeys().Guess(10)
 	testtoken.New(t, c, "code-signing").Guess(1)
@@ -404,19 +404,9 @@ func createKeys(t *testing.T, service *kms.Service, log *audit.Log, apiKey strin
 
 // createVault creates a vault with a key that is out of sync, and a change that waits. paths
 // replaces {vault} and {managed key} with the paths of their pages.
-func createVault(ctx context.Context, t *testing.T, service *kms.Service, caller kms.Caller) (vaults *orchestrator.Service, paths *strings.Replacer) {
+func createVault(ctx context.Context, t *testing.T, vaults *orchestrator.Service, caller kms.Caller) (paths *strings.Replacer) {
 	t.Helper()
-	vaults, err := orchestrator.New(orchestrator.Config{KMS: service, Node: 1, Wait: time.Minute,
-		Open: func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
-			return nil, keystore.ErrUnreachable
-		}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	running, stop := context.WithCancel(t.Context())
-	var worker sync.WaitGroup
-	worker.Go(func() { vaults.Run(running, func() bool { return true }) })
-	defer worker.Wait()
+	stop := services.Distribute(t, vaults)
 	defer stop()
 	change := func(action kms.Action, id, name string, r orchestrator.Request) orchestrator.Result {
 		t.Helper()
@@ -441,5 +431,5 @@ func createVault(ctx context.Context, t *testing.T, service *kms.Service, caller
 	}
 	change(kms.ActionUpdateVault, vault, "Payments", orchestrator.Request{Vault: orchestrator.VaultFields{DualControl: new(true)}})
 	change(kms.ActionDeactivateManagedKey, key, "", orchestrator.Request{})
-	return vaults, strings.NewReplacer("{vault}", "/ui/vaults/"+vault, "{managed key}", "/ui/managed-keys/"+key)
+	return strings.NewReplacer("{vault}", "/ui/vaults/"+vault, "{managed key}", "/ui/managed-keys/"+key)
 }

@@ -27,6 +27,7 @@ import (
 	o "tumbler/orchestrator"
 	"tumbler/tests/fixtures/issuer"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 type fixture struct {
@@ -36,10 +37,6 @@ type fixture struct {
 	tokens *ep11.Service
 	vaults *o.Service
 }
-
-type noAuditor struct{}
-
-func (noAuditor) Record(context.Context, kms.Event) error { return nil }
 
 // anyCredentials is a keystore that accepts all credentials. No key is distributed to it.
 type anyCredentials struct{ keystore.Keystore }
@@ -57,12 +54,14 @@ func must[T any](value T, err error) T {
 func newFixture(t *testing.T) *fixture {
 	t.Parallel()
 	f := &fixture{t: t, Cluster: testcluster.New(t, testcluster.Options{})}
-	n := f.Nodes[0]
-	f.kms = must(kms.New(kms.Config{Proposer: n, Reader: n, Unit: n.Unit, Auditor: noAuditor{}, RetryTimeout: time.Minute}))
 	open := func(keystore.Connection, keystore.Credentials) (keystore.Keystore, error) {
 		return anyCredentials{}, nil
 	}
-	f.tokens, f.vaults = ep11.New(f.kms), must(o.New(o.Config{KMS: f.kms, Node: 1, Open: open}))
+	all := services.New(t, f.Nodes[0], services.Config{
+		KMS:          kms.Config{RetryTimeout: time.Minute},
+		Orchestrator: o.Config{Open: open},
+	})
+	f.kms, f.tokens, f.vaults = all.KMS, all.EP11, all.Orchestrator
 	f.caller() // creates Tumbler's own keys
 	return f
 }
@@ -75,8 +74,7 @@ func (f *fixture) check(errs ...error) {
 }
 
 func (f *fixture) caller() kms.Caller {
-	token := must(f.kms.IssueToken(f.t.Context(), f.APIKey, kms.Caller{}))
-	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return f.SignIn(f.t.Context(), f.kms, f.APIKey)
 }
 
 func (f *fixture) rotate(policy order.RetiredKeyPolicy) {

@@ -22,11 +22,11 @@ import (
 	"tumbler/ep11"
 	"tumbler/fsm"
 	"tumbler/internal/service/kmip"
-	"tumbler/keystore/external"
 	"tumbler/kms"
 	"tumbler/orchestrator"
 	"tumbler/tests/fixtures/testtoken"
 	"tumbler/tests/testcluster"
+	"tumbler/tests/testcluster/services"
 )
 
 // history is a cluster in memory. All histories begin with the same state and master key.
@@ -38,10 +38,6 @@ type history struct {
 	vaults *orchestrator.Service
 }
 
-type noAudit struct{}
-
-func (noAudit) Record(context.Context, kms.Event) error { return nil }
-
 func must[T any](value T, err error) T {
 	if err != nil {
 		panic(err)
@@ -51,9 +47,8 @@ func must[T any](value T, err error) T {
 
 func newHistory(t *testing.T) history {
 	c := testcluster.New(t, testcluster.Options{})
-	n := c.Nodes[0]
-	keys := must(kms.New(kms.Config{Proposer: n, Reader: n, Unit: n.Unit, Auditor: noAudit{}}))
-	return history{c, t, c.Nodes[1], keys, must(orchestrator.New(orchestrator.Config{KMS: keys, Node: 1, Open: external.Opener(external.Settings{})}))}
+	all := services.New(t, c.Nodes[0], services.Config{})
+	return history{c, t, c.Nodes[1], all.KMS, all.Orchestrator}
 }
 
 // twoHistories have the key "common".
@@ -74,8 +69,7 @@ func (h history) fork() history {
 }
 
 func (h history) manager() kms.Caller {
-	token := must(h.keys.IssueToken(h.t.Context(), h.APIKey, kms.Caller{}))
-	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return h.SignIn(h.t.Context(), h.keys, h.APIKey)
 }
 
 func (h history) create(name, ring string) (id string) {

@@ -1,7 +1,6 @@
 package rescue_test
 
 import (
-	"context"
 	"errors"
 	"os"
 	"path/filepath"
@@ -31,14 +30,10 @@ type history struct {
 	keys *kms.Service
 }
 
-type noAudit struct{}
-
-func (noAudit) Record(context.Context, kms.Event) error { return nil }
-
 func newHistory(t *testing.T) history {
 	c := testcluster.New(t, testcluster.Options{})
 	node := c.Nodes[0]
-	return history{c, t, node, must(kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: noAudit{}}))}
+	return history{c, t, node, node.NewKMS(kms.Config{})}
 }
 
 func must[T any](value T, err error) T {
@@ -58,8 +53,7 @@ func (h history) fork() history {
 }
 
 func (h history) manager() kms.Caller {
-	token := must(h.keys.IssueToken(h.t.Context(), h.APIKey, kms.Caller{}))
-	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return h.SignIn(h.t.Context(), h.keys, h.APIKey)
 }
 
 var appendedAt = time.Unix(1_700_000_000, 0)

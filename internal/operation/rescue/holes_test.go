@@ -283,7 +283,7 @@ func TestABackupOfAnEarlierMasterKeyAndTheLogCompleteALostRecord(t *testing.T) {
 	require.Empty(t, report.Ignored, "the rescue applies the deletion of the API key")
 	ciphertexts = append(ciphertexts, h.wrap("root-a"))
 	h.load(recordsIn(t, state))
-	h.keys = must(kms.New(kms.Config{Proposer: h.node, Reader: h.node, Unit: h.node.Unit, Auditor: noAudit{}}))
+	h.keys = h.node.NewKMS(kms.Config{})
 	for _, ciphertext := range ciphertexts {
 		must(h.keys.Unwrap(t.Context(), h.manager(), "root-a", ciphertext, nil))
 	}

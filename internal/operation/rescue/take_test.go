@@ -40,7 +40,7 @@ func (r reader) LocalView() (*fsm.View, error)           { return r.View() }
 
 // unwrapIn decrypts a ciphertext with a key in a state. That also checks the key's record.
 func (h history) unwrapIn(state *rescue.Unpacked, key, ciphertext string) error {
-	h.keys = must(kms.New(kms.Config{Proposer: h.node, Reader: reader{state}, Unit: h.node.Unit, Auditor: noAudit{}}))
+	h.keys = h.node.NewKMS(kms.Config{Reader: reader{state}})
 	_, err := h.keys.Unwrap(h.t.Context(), h.manager(), key, ciphertext, nil)
 	return err
 }
@@ -150,7 +150,7 @@ func TestARestoreKeepsTrimmedVersionsForAnother30Days(t *testing.T) {
 	require.Equal(t, []string{"key root-b"}, listed(h.take(state, h.unpackState()).Taken))
 	for after, due := range map[time.Duration]int{49 * day: 0, 51 * day: 1} {
 		now := func() time.Time { return time.Now().Add(after) }
-		keys := must(kms.New(kms.Config{Proposer: h.node, Reader: reader{state}, Unit: h.node.Unit, Auditor: noAudit{}, Now: now}))
+		keys := h.node.NewKMS(kms.Config{Reader: reader{state}, Now: now})
 		require.Len(t, must(keys.KeysWithEndedTrims(10, nil)), due, after)
 	}
 }

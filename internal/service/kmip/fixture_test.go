@@ -1,7 +1,6 @@
 package kmip_test
 
 import (
-	"context"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -26,7 +25,7 @@ type fixture struct {
 	node    *testcluster.Node
 	keys    *kms.Service
 	ahead   *atomic.Int64 // how far the cluster's time is ahead
-	audit   *lastEvent
+	audit   *testcluster.LastEvent
 
 	adapter     store.Adapter
 	client      store.Client
@@ -34,21 +33,13 @@ type fixture struct {
 	placeholder *string
 }
 
-// lastEvent is an audit log that keeps only the last event.
-type lastEvent struct{ testcluster.Setting[kms.Event] }
-
-func (l *lastEvent) Record(_ context.Context, e kms.Event) error {
-	l.Set(e)
-	return nil
-}
-
 // newFixture makes the test parallel. The adapter has the name "first".
 func newFixture(t *testing.T) fixture {
 	t.Parallel()
 	c := testcluster.New(t, testcluster.Options{})
-	f := fixture{t: t, cluster: c, node: c.Nodes[0], ahead: new(atomic.Int64), audit: new(lastEvent), minor: store.LatestMinor, room: 1 << 20}
-	c.Now = func() time.Time { return time.Now().Add(time.Duration(f.ahead.Load())) }
-	f.keys = must(kms.New(kms.Config{Proposer: f.node, Reader: f.node, Unit: f.node.Unit, Auditor: f.audit, Now: c.Now, RetryTimeout: time.Minute}))
+	f := fixture{t: t, cluster: c, node: c.Nodes[0], ahead: new(atomic.Int64), audit: new(testcluster.LastEvent), minor: store.LatestMinor, room: 1 << 20}
+	c.RunAhead(f.ahead)
+	f.keys = f.node.NewKMS(kms.Config{Auditor: f.audit, RetryTimeout: time.Minute})
 	f.Service = store.New(f.keys)
 	return f.withAdapter("first")
 }
@@ -65,8 +56,7 @@ func errorOf[T any](_ T, err error) error { return err }
 func (f fixture) advanceClock(by time.Duration) { f.ahead.Add(int64(by)) }
 
 func (f fixture) manager() kms.Caller {
-	token := must(f.keys.IssueToken(f.t.Context(), f.cluster.APIKey, kms.Caller{}))
-	return kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(testcluster.InstanceID)}
+	return f.cluster.SignIn(f.t.Context(), f.keys, f.cluster.APIKey)
 }
 
 // withAdapter returns the fixture for a new adapter. Its root key has its name as an alias, and its
