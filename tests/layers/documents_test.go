@@ -67,7 +67,7 @@ func TestSourcesNameExistingPages(t *testing.T) {
 }
 
 // TestQuotedMessagesExist checks that the source code contains each message that
-// docs/operate/troubleshooting.md quotes.
+// docs/operate/troubleshooting.md quotes, in a block quote or in a column "the message says".
 func TestQuotedMessagesExist(t *testing.T) {
 	var code []byte
 	for _, file := range append(files(t, ".go"), "pkcs11/front/front.c") {
@@ -85,7 +85,12 @@ func TestQuotedMessagesExist(t *testing.T) {
 		t.Fatal(err)
 	}
 	quotes := quote.FindAllSubmatch(document, -1)
-	for _, q := range quotes {
+	tables := bytes.Join(quoteTable.FindAll(document, -1), nil)
+	rows := quoteRow.FindAllSubmatch(tables, -1)
+	if len(rows) == 0 {
+		t.Error("found no table of messages in docs/operate/troubleshooting.md: the test does not recognize it")
+	}
+	for _, q := range slices.Concat(quotes, rows) {
 		if !bytes.Contains(code, q[1]) {
 			t.Errorf("docs/operate/troubleshooting.md quotes %q, but no source file contains this text: quote the current message", q[1])
 		}
@@ -171,6 +176,8 @@ var (
 	link       = regexp.MustCompile(`\]\(([^)#]*)#?([^)]*)\)`)
 	heading    = regexp.MustCompile(`(?m)^#+ .+$`)
 	quote      = regexp.MustCompile(`(?m)^> (.+)$`)
+	quoteTable = regexp.MustCompile(`(?m)^\| the message says .*\n(?:\|.*\n)+`)
+	quoteRow   = regexp.MustCompile("(?m)^\\| `([^`]+)`")
 	codeSpan   = regexp.MustCompile("`([^`\n]+)`")
 	function   = regexp.MustCompile(`^([a-z/]+)\.((?:[A-Za-z]+\.)?[A-Za-z]+)$`)
 	// Documents for users: names like a.b in them are configuration keys and loggers, not
