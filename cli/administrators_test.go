@@ -109,7 +109,7 @@ func TestInvalidAdministratorChangesAreRejected(t *testing.T) {
 		"threshold 0":         {nil, []string{"cryptounit-thrhld-set", "--signature-threshold", "0", "--revocation-threshold", "1"}, []string{"Return code: 209", "Reason code: 76"}, command.ExitFailed},
 		"no such key":         {nil, []string{"cryptounit-admin-add", "--administrator", "9"}, []string{"9"}, command.ExitFailed},
 		"two keys of a name": {func(f *fakeCluster) { f.mustRun("", "tke", "sigkey-add", "--name", "Bob") },
-			[]string{"cryptounit-admin-add", "--administrator", "Bob"}, []string{"stands for more than one signature key"}, command.ExitUsage},
+			[]string{"cryptounit-admin-add", "--administrator", "Bob"}, []string{"matches more than one signature key"}, command.ExitUsage},
 		"a second key of an administrator": {func(f *fakeCluster) { f.mustRun("", "tke", "sigkey-add", "--name", "Bob") },
 			[]string{"cryptounit-admin-add", "--administrator", "3"}, []string{"there is already an administrator Bob with another signature key"}, command.ExitFailed},
 		"two keys":           {nil, []string{"cryptounit-admin-add", "--administrator", "1,2"}, []string{"is more than one signature key"}, command.ExitUsage},

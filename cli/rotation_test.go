@@ -167,7 +167,7 @@ func TestWatchWaitsWhileNoNodeCanAnswer(t *testing.T) {
 	if code != command.ExitDone || errs != "" {
 		t.Errorf("exit code %d: %s", code, errs)
 	}
-	for _, wantText := range []string{"The cluster does not respond (", "The cluster responds again.", "Master key rotation successful."} {
+	for _, wantText := range []string{"The cluster does not respond (", "The cluster is responding again.", "Master key rotation successful."} {
 		if strings.Count(out, wantText) != 1 {
 			t.Errorf("%q is not exactly once in:\n%s", wantText, out)
 		}

@@ -505,7 +505,7 @@ func TestAppWaitsForAUnitThatIsDown(t *testing.T) {
 	p.mustAddParts(1, 70)
 	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1 2")
 	p.Nodes[1].Unreachable.Set(admin.ErrUnitUnreachable)
-	p.openApp().see("The new master key waits for crypto unit 2", `value="commit" disabled`, `value="rotate" disabled`, "Cancel as Alice")
+	p.openApp().see("The new master key is waiting for crypto unit 2", `value="commit" disabled`, `value="rotate" disabled`, "Cancel as Alice")
 }
 
 // TestPeopleChooseWhoSigns has Bob bring the first part, and Alice's signature come from another

@@ -114,7 +114,7 @@ func (n *Node) watchProgress(ctx context.Context) {
 		leader, _ := n.cluster.Leader()
 		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
 		if err != nil && ctx.Err() == nil {
-			n.log.Debug("cannot check whether the rotation stands still, will try again", "error", err)
+			n.log.Debug("cannot check whether the rotation is stalled, will try again", "error", err)
 		}
 	}
 }

@@ -245,7 +245,7 @@ func (j *joiner) joinAsPlanned(ctx context.Context, plan JoinPlan) *joinProblem 
 			_ = call.End(audit.Done, "") // the node is a member nevertheless, and the audit log reports its own failure
 			return nil
 		case plan.AfterOrder && (strings.Contains(err.Error(), fsm.ErrIdentityChanged.Error()) || strings.Contains(err.Error(), fsm.ErrUnitUnenrolled.Error())):
-			return &joinProblem{needsOrder: true, reason: "the node joins when administrators have signed that it replaces the old one (go on with `tumbler node replace`)"}
+			return &joinProblem{needsOrder: true, reason: "the node joins when administrators have signed that it replaces the old one (continue with `tumbler node replace`)"}
 		case !errors.Is(err, cluster.ErrSeed) && !errors.Is(err, errJoinStalled):
 			return &joinProblem{rejected: true, reason: "cannot join the cluster: " + err.Error()}
 		case first == nil:

@@ -336,7 +336,7 @@ func (n *Node) serve(ctx context.Context) error {
 		err = n.cluster.Err()
 	}
 	if err = n.config.explainError(err); err != nil {
-		n.log.Error("the node cannot go on, and stops", "error", err)
+		n.log.Error("the node cannot continue, and stops", "error", err)
 	} else {
 		for _, s := range n.services {
 			if s.BeforeStop != nil {

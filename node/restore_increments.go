@@ -107,7 +107,7 @@ func (s *restorer) listUndone(p *order.RestorePoint, restored *fsm.View, dir str
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("reading the newest state, to list what the restore undoes: %w. To go on without it, name the one backup to restore", err)
+		return fmt.Errorf("reading the newest state, to list what the restore undoes: %w. To continue without it, name the one backup to restore", err)
 	}
 	defer func() { err = errors.Join(err, newest.Close()) }()
 	later, err := newest.View()

@@ -12,7 +12,7 @@ license: Apache-2.0
 description: |-
   key management service that can replace its master key
   Tumbler keeps encryption keys under a master key, and can replace that master
-  key for all keys at once while programs go on using them. This package has the
+  key for all keys at once while programs keep using them. This package has the
   program for nodes and workstations. Installing it starts nothing.
 depends:
   - passwd # for useradd

@@ -125,7 +125,7 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 	}
 	for _, b := range out.Backups {
 		if f := b.OtherHistory; f.Count > 0 {
-			warn("node %d has backups of another history (%d), such as %s: %s. Keys may be only there: get them with "+
+			warn("node %d has backups of another history (%d), such as %s: %s. Some keys may exist only there: get them with "+
 				"`tumbler cluster backup take-keys`, and then move these backups and their increments away (docs/operate/disasters.md)", b.Node, f.Count, f.Location, f.Reason)
 		}
 		if f := b.Damaged; f.Count > 0 {
@@ -146,7 +146,7 @@ func (s *Server) addUnsavedKeys(out *client.Status, v *fsm.View) {
 		if c.Error != "" {
 			warn("node %d cannot copy its backups to the bucket, and will try again: %s", b.Node, c.Error)
 		} else if !c.WaitingSince.IsZero() && s.nowOrMachineTime().Sub(c.WaitingSince) > allowed {
-			warn("the bucket of node %d is slow: a backup waits for its copy since %s. Check the service and the network",
+			warn("the bucket of node %d is slow: a backup has been waiting to be copied since %s. Check the service and the network",
 				b.Node, c.WaitingSince.Format(time.RFC3339))
 		}
 		if c.DeleteError != "" {

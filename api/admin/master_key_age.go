@@ -43,7 +43,7 @@ func (s *Server) MasterKeyAge(v *fsm.View) *client.MasterKeyAge {
 		MaxSeconds: int64(s.backend.MaxMasterKeyAge.Seconds())}
 }
 
-// rotationWarnings warns of a master key that is too old, and of an order that stands still for an
+// rotationWarnings warns of a master key that is too old, and of an order that is stalled for an
 // unknown reason. Disks, nodes and blocked rotations have their own warnings.
 func rotationWarnings(age *client.MasterKeyAge, r client.RotationStatus) (list []string) {
 	if age.TooOld() {

@@ -175,7 +175,7 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 	case fsm.RewrapComplete:
 		text := "Rewrapped and verified: " + countKeys(n.Keys) // not "all keys": administrators may have excluded some
 		if o.Order != nil && o.Activate == order.NeedsApproval {
-			text += ". The rotation waits for an administrator's approval: `tumbler tke rotation activate`"
+			text += ". The rotation is waiting for an administrator's approval: `tumbler tke rotation activate`"
 		}
 		return text
 	case fsm.RotationComplete:
@@ -205,7 +205,7 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		return cleanupText(n)
 	case fsm.KeyWearing:
 		return fmt.Sprintf("A version of key %s has made %d%% of the transit encryptions that are safe. "+
-			"Run `tumbler kms key rotate %[1]s`, and let no program ask for the old key_version",
+			"Run `tumbler kms key rotate %[1]s`, and make sure that no program asks for the old key_version",
 			n.Key, n.Keys/(fsm.EncryptionLimit/100))
 	case fsm.SignaturesNeeded, fsm.ProposalEnded: // see proposalNotificationText
 	case fsm.KeySync:
@@ -257,7 +257,7 @@ func (s *Server) dismissNotifications(ctx context.Context, _ request, in client.
 	}
 	result, err := s.backend.Proposer.Propose(ctx, &fsm.DismissNotifications{Numbers: in.Numbers, Through: in.Through})
 	if err != nil || result.Count == 0 {
-		return client.Result{Message: "the notifications were dismissed already", Unchanged: err == nil}, err
+		return client.Result{Message: "the notifications were already dismissed", Unchanged: err == nil}, err
 	}
 	return client.Result{Message: fmt.Sprintf("notifications dismissed: %d", result.Count)}, nil
 }

@@ -51,7 +51,7 @@ func TestNotifications(t *testing.T) {
 8 warning key-undecryptable: Crypto unit 4 cannot decrypt its copy of a key: check the disk of node 4. A crypto unit that has a good copy repairs this one
 9 warning key-undecryptable: Crypto unit 5 cannot decrypt its copy of a key: check the disk of node 5. A crypto unit that has a good copy repairs this one
 10 error rotation-blocked: The master key rotation is blocked: no reachable crypto unit can decrypt 1 key. Start the crypto units that are down, exclude the keys (~tumbler tke rotation quarantine~), or cancel (~tumbler tke rotation cancel~)
-11 info rewrap-complete: Rewrapped and verified: 9 keys. The rotation waits for an administrator's approval: ~tumbler tke rotation activate~
+11 info rewrap-complete: Rewrapped and verified: 9 keys. The rotation is waiting for an administrator's approval: ~tumbler tke rotation activate~
 12 warning rotation-cancelled: The master key rotation was cancelled: the current master key stays in use
 13 warning unit-fenced: Crypto unit 2 did not respond and was fenced. Start its node: it installs the current master key before it serves
 14 warning unit-down: Crypto unit 3 is down: its node has not answered for 10 seconds. ~tumbler cluster status~ shows how to start it

@@ -112,7 +112,7 @@ func (s *Server) signedChanges(ctx context.Context, _ request) (client.SignedCha
 	return out, err
 }
 
-// addProposals adds the open proposals to a status, and a warning for each that stands still.
+// addProposals adds the open proposals to a status, and a warning for each that is stalled.
 func (s *Server) addProposals(out *client.Status, v *fsm.View) {
 	var err error
 	if out.Proposals, err = s.listProposals(v, false); err != nil {

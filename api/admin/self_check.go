@@ -130,7 +130,7 @@ func backupWarnings(b client.NodeBackups) (list []string) {
 	if b.Overdue {
 		last := "it has made none yet"
 		if !b.Last.IsZero() {
-			last = "its last good one is from " + b.Last.Format(time.RFC3339)
+			last = "its last good one was made at " + b.Last.Format(time.RFC3339)
 		}
 		list = append(list, fmt.Sprintf("the backup of node %d is overdue: %s. Check the node, its log and the disk of backup.to", b.Node, last))
 	}

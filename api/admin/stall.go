@@ -22,7 +22,7 @@ const (
 	peopleDelay = 45 * time.Second
 )
 
-// findStall decides whether an open order stands still, and why. The result is zero if it goes on.
+// findStall decides whether an open order is stalled, and why. The result is zero if it is not.
 // isIdle says that the order has made no progress for too long.
 func findStall(r client.RotationStatus, members []client.Member, isIdle bool) fsm.Stall {
 	lowDisk := lowOnDisk(members)
@@ -99,7 +99,7 @@ func describeStall(s fsm.Stall) *client.Stall {
 		out.Advice = "Continue it with `tumbler tke rotation resume`"
 	case client.StallDisk:
 		out.WaitsFor = "free space on the disk of node " + units
-		out.Advice = "Make space in `data_dir`, and the rotation continues by itself"
+		out.Advice = "Free up space in `data_dir`, and the rotation continues automatically"
 	case client.StallKeyParts:
 		out.WaitsFor = "the parts of the new master key"
 		out.Advice = "Custodians load them with `tumbler tke app` or `tumbler tke cryptounit-mk-load`"
@@ -161,7 +161,7 @@ func (s *Server) observeStall(v *fsm.View, status client.RotationStatus) (fsm.Re
 	return w.report, now.Sub(w.causeFrom)
 }
 
-// CheckProgress looks whether the open order stands still. On the leader it causes one notification
+// CheckProgress checks whether the open order is stalled. On the leader it causes one notification
 // for each stall. Every node calls it about once a second.
 func (s *Server) CheckProgress(ctx context.Context, leads bool) error {
 	var news *fsm.ReportStall

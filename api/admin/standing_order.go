@@ -66,7 +66,7 @@ func (s *Server) standingOrder(v *fsm.View) (*client.StandingOrder, error) {
 		out.EndedBecause = whyStandingOrderEnded(by)
 		out.Summary = fmt.Sprintf("ended on %s, because %s", out.Ended.Format(time.DateOnly), out.EndedBecause)
 		if safeguard.IsStandingOrderPaused(v) {
-			out.Summary = fmt.Sprintf("%v; goes on after the change of nodes", o.Schedule)
+			out.Summary = fmt.Sprintf("%v; continues after the change of nodes", o.Schedule)
 		}
 		return out, nil
 	}
@@ -148,7 +148,7 @@ func standingNotificationText(n fsm.Notification, o *order.Order) string {
 	case n.Kind == fsm.StandingOrderStarted:
 		return fmt.Sprintf("Standing order %d is in force: the master key rotates %v", o.Number, o.Schedule)
 	case n.Kind == fsm.StandingOrderEnded:
-		return fmt.Sprintf("Standing order %d has ended, because %s. The master key no longer rotates by itself: "+
+		return fmt.Sprintf("Standing order %d has ended, because %s. The master key no longer rotates automatically: "+
 			"sign a new order with `tumbler tke standing-order create`", n.OrderNumber, whyStandingOrderEnded(o))
 	}
 	return fmt.Sprintf("The rotation under standing order %d made no progress, so it cancels itself and is tried again. "+

@@ -109,7 +109,7 @@ func strictModeAdvisory(members []client.Member) []string {
 }
 
 const noRecoveryUnit = "the cluster has no recovery unit, so no unit keeps retired master keys, " +
-	"and a backup opens only with a unit's file of its own time: " +
+	"and a backup opens only with a unit's file from the same period: " +
 	"add a recovery node (\"Add or replace a node\" in docs/operate/nodes.md)"
 
 // RecoveryUnits returns how many recovery units are enrolled.
@@ -158,7 +158,7 @@ func lostLogWarning(number uint32, hasLeader, isOrderOpen bool) string {
 	if isOrderOpen {
 		return text + ". If the disk is lost, first cancel the open order (`tumbler tke rotation cancel`). If it can no longer be cancelled, wait until it ends"
 	}
-	return text + fmt.Sprintf(". If it is a new node, run `tumbler node replace %d`, or go on with that. If only the log is lost, and its data directory still has unit/, "+
+	return text + fmt.Sprintf(". If it is a new node, run `tumbler node replace %d`, or resume that command. If only the log is lost, and its data directory still has unit/, "+
 		"remove it with `tumbler cluster leave --number %[1]d`, and let it join again", number)
 }
 
@@ -219,7 +219,7 @@ func serviceStatus(v *fsm.View) client.ServiceStatus {
 }
 
 // staleDataNote is the end of the warnings that a node gives when it knows no leader.
-const staleDataNote = "this node shows its last state, which may be old"
+const staleDataNote = "this node shows its last state, which may be out of date"
 
 // ownWarning returns why the answering node does not serve, unless it serves or another warning
 // says so.

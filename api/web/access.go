@@ -158,7 +158,7 @@ func readGrant(r *request) (kms.Grant, error) {
 	}
 	var err error
 	if g.Expires, err = time.Parse(time.DateOnly, r.text("until")); err != nil {
-		return g, kms.ErrInvalidField.WithDetail("the end of the role is not a day such as 2030-12-31")
+		return g, kms.ErrInvalidField.WithDetail("the role's end date is not a date such as 2030-12-31")
 	}
 	return g, nil
 }

@@ -68,7 +68,7 @@ func (s *Server) showAudit(w http.ResponseWriter, r *request) (err error) {
 	if p.formPage, err = s.newFormPage(r, "audit", "Audit log"); err != nil {
 		return err
 	}
-	p.Headline, p.Text = "The audit log", "These are the calls to all nodes, the newest first. Times are in UTC."
+	p.Headline, p.Text = "The audit log", "These are the calls to all nodes, newest first. Times are in UTC."
 	r.entry.Detail = fmt.Sprintf("%.512s", p.Filter.Encode())
 	err = p.search(r.URL.Query().Get("cursor"))
 	if errors.Is(err, kms.ErrBadQuery) { // the fields stay, so that people can correct them
@@ -110,7 +110,7 @@ func (p *auditPage) search(cursor string) (err error) {
 			nodes = append(nodes, m.Node)
 		}
 		p.Headline = "The audit log of " + nodeNames(nodes) + " is missing here"
-		p.Text = "These are the calls to the other nodes, the newest first. Times are in UTC."
+		p.Text = "These are the calls to the other nodes, newest first. Times are in UTC."
 	}
 	p.Newest = when(cursor != "", strings.TrimSuffix(auditPath+"?"+f.Encode(), "?"))
 	p.Older = when(found.More, p.With("cursor", found.Cursor))

@@ -60,14 +60,14 @@ func (s *Server) showBackups(w http.ResponseWriter, r *request) error {
 	}
 	switch {
 	case len(p.Nodes) == 0:
-		p.Headline = "No node makes backups by itself"
+		p.Headline = "No node makes scheduled backups"
 		p.Text = "If all disks are lost, only a backup brings the keys back. The setting backup in the configuration of a node gives it a schedule."
 	case len(troubled) > 0:
 		p.Headline = "The backups of " + nodeNames(troubled) + " need attention"
 	case last.IsZero():
 		p.Headline = "There is no scheduled backup yet"
 	default:
-		p.Headline = "The last backup is from " + theme.Ago(last, s.now())
+		p.Headline = "Last backup: " + theme.Ago(last, s.now())
 	}
 	return s.show(w, r, "backups", p)
 }
@@ -84,7 +84,7 @@ func backupCommand(o client.Overview) theme.Commands {
 		unit = fmt.Sprint(o.Units[i].Number)
 	}
 	return theme.Commands{Where: "Run this with the certificate of an operator", Items: []theme.Command{{
-		Heading: "Make a backup now", Text: "This page does not list backups that people make.",
+		Heading: "Make a backup now", Text: "This page does not list manual backups.",
 		Command: "tumbler cluster backup save --unit " + unit + " today.tumbler"}}}
 }
 

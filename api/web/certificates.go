@@ -45,7 +45,7 @@ func (s *Server) showCertificates(w http.ResponseWriter, r *request) (err error)
 	}
 	p := certificatesPage{now: s.now(), Commands: theme.Commands{Where: "Run these where the CA’s key is", Items: []theme.Command{
 		{Heading: "Renew a certificate", Text: "Then install it on its node or workstation.", Command: "tumbler pki renew NAME"},
-		{Heading: "Revoke a certificate that was stolen", Text: "All nodes reject its key at once, also on open connections.", Command: "tumbler pki revoke NAME"},
+		{Heading: "Revoke a certificate that was stolen", Text: "All nodes reject its key at once, even on open connections.", Command: "tumbler pki revoke NAME"},
 	}}}
 	if p.Certificates, err = s.Certificates(r.Context()); err != nil {
 		return err
@@ -91,7 +91,7 @@ func (p certificatesPage) describe() {
 	case revoked != nil:
 		p.Headline, p.Text = "The certificate of "+nodeNames(revoked)+" is revoked", "The other nodes reject such a node until it has a certificate for a new key."
 	case rejected != nil:
-		p.Headline, p.Text = "The new certificate of "+nodeNames(rejected)+" cannot be used", "Such a node goes on with its old certificate, but would not start again."
+		p.Headline, p.Text = "The new certificate of "+nodeNames(rejected)+" cannot be used", "An affected node keeps using its old certificate, but would fail to restart."
 	case end.Soon:
 		p.Headline, p.Text = "The certificate of "+whose+" expires on "+theme.Date(first.At), "Everything works until then. Renew it now."
 	default:

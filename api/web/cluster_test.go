@@ -26,12 +26,12 @@ func (s *testServer) report(check client.SelfCheck) {
 func TestBackups(t *testing.T) {
 	s := newTestServer(t, testcluster.Options{})
 	b := s.signInAs(kms.RoleReader)
-	b.follow(b.get("/ui/"), "Backups").want(t, "No node makes backups by itself", "tumbler cluster backup save", "--unit 3 ")
+	b.follow(b.get("/ui/"), "Backups").want(t, "No node makes scheduled backups", "tumbler cluster backup save", "--unit 3 ")
 	last := s.Now().Add(-2 * time.Hour)
 	good := client.BackupSchedule{EverySeconds: 6 * 3600, Last: last, Due: last.Add(6 * time.Hour), File: "/backups/<b>", Keys: 1200}
 	s.report(client.SelfCheck{Backups: &good})
 	p := b.get("/ui/backups")
-	p.want(t, "The last backup is from 2 h ago", "Every 6 hours", "with 1,200 keys", "/backups/&lt;b&gt;")
+	p.want(t, "Last backup: 2 h ago", "Every 6 hours", "with 1,200 keys", "/backups/&lt;b&gt;")
 	p.wantNot(t, `class="tag`)
 	for want, change := range map[string]func(*client.BackupSchedule){
 		"Overdue</span>":          func(b *client.BackupSchedule) { b.Due = last },

@@ -38,7 +38,7 @@ var formKinds = map[string]formKind{
 	"rotate":                 {"Rotate key…", "Rotate $name?", "Rotate key", false, "name imported", "rotate"},
 	"disable":                {"Disable…", "Disable $name?", "Disable key", true, "name", ""},
 	"enable":                 {"Enable key", "Enable $name?", "Enable key", false, "name", ""},
-	"min-version":            {"Set lowest version…", "Lowest version of $name", "Set lowest version", true, "name current", ""},
+	"min-version":            {"Set minimum version…", "Minimum version of $name", "Set minimum version", true, "name current", ""},
 	"move":                   {"Move to key ring…", "Move $name to another key ring", "Move key", false, "name from", ""},
 	"set-for-deletion":       {"Set for deletion…", "Set $name for deletion?", "Set for deletion", true, "name", ""},
 	"unset-for-deletion":     {"Unset for deletion", "Unset $name for deletion?", "Unset for deletion", false, "name", ""},
@@ -47,7 +47,7 @@ var formKinds = map[string]formKind{
 	"add-alias":              {"Add alias…", "Add an alias to $name", "Add alias", false, "name", ""},
 	"remove-alias":           {"Remove…", "Remove the alias $alias?", "Remove alias", true, "alias", ""},
 	"key-rotation":           {"Change…", "Rotation policy of $name", "Save policy", false, "name", ""},
-	"key-dual-authorization": {"Switch on…", "Switch on dual authorization for $name?", "Switch on for good", true, "name", ""},
+	"key-dual-authorization": {"Switch on…", "Switch on dual authorization for $name?", "Switch on permanently", true, "name", ""},
 	"register":               {"Register resource…", "Register a resource with $name", "Register resource", false, "name", ""},
 	"unregister":             {"Remove…", "Remove this registration?", "Remove registration", true, "resource", ""},
 	"sync":                   {"Sync resources…", "Sync the resources of $name?", "Sync resources", false, "name", ""},
@@ -378,7 +378,7 @@ func (s *Server) failForm(w http.ResponseWriter, r *request, name string, err er
 		back = r.listURL()
 	}
 	if e.Code == orchestrator.ErrETagMismatch.Code { // the usual words are for programs
-		f.Problem, f.Advice = "Somebody has changed this meanwhile, so nothing was done", cmp.Or(when(name == "approve", "Reject the change, and ask for it again"), "Go back to see how it is now")
+		f.Problem, f.Advice = "Someone else changed this in the meantime, so nothing was done", cmp.Or(when(name == "approve", "Reject the change, and ask for it again"), "Go back to see its current state")
 	}
 	s.write(w, e.Status, "rejected-form", rejectedFormPage{theme.Page{Plain: true, Title: f.Title()}, f, back})
 }

@@ -145,7 +145,7 @@ func TestPoliciesOfAKey(t *testing.T) {
 	p = first.send(p, "/dual-authorization", "confirm", "order")
 	p.wantRejected(t, http.StatusBadRequest, "nothing was changed")
 	p = first.send(p, "/dual-authorization", "confirm", "orders")
-	p.want(t, "orders is active", "On, for good", disabled("delete", "One user must first set"))
+	p.want(t, "orders is active", "Permanently on", disabled("delete", "One user must first set"))
 	p = first.send(p, "/set-for-deletion")
 	p.want(t, "orders is set for deletion", "You have authorized the deletion: another Manager must delete it by", disabled("delete", "You have set"))
 	second.send(second.get(p.path), "/unset-for-deletion").want(t, "orders is active")
@@ -234,10 +234,10 @@ func TestPoliciesOfTheInstance(t *testing.T) {
 	p.want(t, "The instance has six policies switched on", "<p>Every 6 months</p>", "<p>Forbids creating standard keys and importing standard keys</p>", "<p>192.0.2.0/24, 127.0.0.1</p>")
 	writer.get("/ui/instance").wantNot(t, "192.0.2.0", "Every 6 months</p>")
 
-	b.get("/ui/keys").want(t, "Keys", "As the instance: Every 6 months", "forbids creating standard keys", `value="standard" disabled`)
-	b.create("name", "inherits").want(t, "inherits is active", "Every 6 months, next on", "On, for good")
+	b.get("/ui/keys").want(t, "Keys", "Instance default: Every 6 months", "forbids creating standard keys", `value="standard" disabled`)
+	b.create("name", "inherits").want(t, "inherits is active", "Every 6 months, next on", "Permanently on")
 	b.create("name", "single", "dual", "off").want(t, "single is active", "Every 6 months, next on", "Off: one Manager")
-	b.create("name", "monthly", "months", "1").want(t, "monthly is active", "Every month, next on "+theme.Date(s.Now().Add(720*time.Hour)), "On, for good")
+	b.create("name", "monthly", "months", "1").want(t, "monthly is active", "Every month, next on "+theme.Date(s.Now().Add(720*time.Hour)), "Permanently on")
 	b.create("name", "x", "months", "2", "dual", "off").wantRejected(t, http.StatusBadRequest, `value="2" selected`, `value="off" selected`)
 	writer.get("/ui/keys").want(t, "Three keys", "<fieldset disabled><small>This needs the role Manager")
 

@@ -184,9 +184,9 @@ func TestManyRotations(t *testing.T) {
 		s.AdvanceTo(fsm.StateCancelled)
 	}
 	p := b.get("/ui/rotations")
-	p.want(t, "The last rotations", "also lists two older ones", `"tag">Cancelled`)
+	p.want(t, "Recent rotations", "also lists two older ones", `"tag">Cancelled`)
 	if rows := strings.Count(p.text, `<th scope="row"><a `); rows != 50 {
 		t.Errorf("the list has %d rotations", rows)
 	}
-	b.get("/ui/rotations/"+first.String()).want(t, "The last rotations", "First master key of")
+	b.get("/ui/rotations/"+first.String()).want(t, "Recent rotations", "First master key of")
 }

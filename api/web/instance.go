@@ -45,7 +45,7 @@ func (s *Server) showInstance(w http.ResponseWriter, r *request) (err error) {
 	if on := p.addPolicies(policies, seesPolicies); seesPolicies {
 		p.Headline = "The instance has " + theme.Words(on, "policy", "policies") + " switched on"
 		p.Mechanisms = kms.MechanismsOf(policies).String()
-		p.Text = "Policies hold for all programs and for these pages, whatever their roles."
+		p.Text = "Policies apply to all programs and to these pages, whatever their roles."
 	}
 	p.addImportToken()
 	return s.show(w, r, "instance", p)
@@ -69,9 +69,9 @@ func (p *instancePage) addPolicies(all kms.InstancePolicies, showState bool) (on
 		accessFields = append(accessFields, name, when(*value, "on"))
 	}
 	add("rotation", months > 0, interval(months),
-		"New root keys get a new version at regular times, unless they are imported. Existing keys keep their own policies.", "months", fmt.Sprint(months))
+		"New root keys get a new version at regular intervals, unless they are imported. Existing keys keep their own policies.", "months", fmt.Sprint(months))
 	add("dual-authorization", all.DualAuthDelete.Enabled, "On",
-		"New keys need two users for their deletion: one sets the key for deletion, and another one deletes it.")
+		"Deleting a new key takes two users: one sets the key for deletion, and another one deletes it.")
 	add("key-access", all.KeyCreateImportAccess.Enabled, describeAccess(access),
 		"Limits which kinds of keys can be created and imported, and can require the import token.", accessFields...)
 	add("allowed-network", all.AllowedNetwork.Enabled && all.AllowedNetwork.PrivateOnly, "Private networks only",

@@ -107,7 +107,7 @@ func wanted(menu []*form) string {
 
 // describeKey says in which state a key is, and who must act next.
 func describeKey(k kms.Key, now time.Time) heading {
-	state, text := "is "+strings.ToLower(stateName(k.State)), "Applications name it by its ID or an alias."
+	state, text := "is "+strings.ToLower(stateName(k.State)), "Applications refer to it by its ID or an alias."
 	switch {
 	case k.Deletion != nil && now.After(k.Deletion.RestoreUntil):
 		state, text = "was deleted", "Applications cannot use it, and it can no longer be restored."
@@ -147,7 +147,7 @@ func (p *keyPage) addActions() {
 	hasOtherRing := slices.ContainsFunc(p.s.hints(p.r, kms.ActionSetKeyRing).KeyRings, func(ring string) bool { return ring != k.Metadata.KeyRing })
 	move := p.add("move", when(!hasOtherRing, "This needs another key ring for which you are a Manager."), "from", k.Metadata.KeyRing)
 	if d := k.Deletion; d != nil {
-		obstacle := when(now.After(d.RestoreUntil), "The time for that is over.")
+		obstacle := when(now.After(d.RestoreUntil), "The deadline for that has passed.")
 		if !now.Before(d.At) { // a wrong clock can date a deletion in the future
 			obstacle = cmp.Or(obstacle, p.waitUntil(d.RestoreFrom, "restore"))
 		}

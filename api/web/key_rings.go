@@ -29,7 +29,7 @@ func (s *Server) showKeyRings(w http.ResponseWriter, r *request) error {
 		return err
 	}
 	p.Headline = theme.Sentence(theme.Words(uint64(len(rings)), "key ring"))
-	p.Text = "A key ring is a group of keys. A role for a key ring holds for all keys in it." + when(p.Side.OnlyKeys, " You see only those for which you have a role.")
+	p.Text = "A key ring is a group of keys. A role for a key ring applies to all keys in it." + when(p.Side.OnlyKeys, " You see only those for which you have a role.")
 	p.add("create-ring", when(len(rings) > kms.MaxKeyRings, fmt.Sprintf("The instance can have %d key rings besides the default one. Delete one first.", kms.MaxKeyRings)))
 	inUse := s.hints(r, kms.ActionDeleteKeyRing).KeyRingsInUse
 	for _, ring := range rings {

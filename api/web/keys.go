@@ -53,7 +53,7 @@ func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 	case k.State != kms.Active:
 		out.CannotRotate = "Only an active key can be rotated."
 	case k.Metadata.Transit.Imported && !k.Metadata.Transit.AllowRotation:
-		out.CannotRotate = "This key gets its versions through import_version, with a client of Vault."
+		out.CannotRotate = "This key gets its versions through import_version, with a Vault client."
 	}
 	return out
 }
@@ -62,7 +62,7 @@ func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 func deletionObstacle(k kms.Key) string {
 	switch {
 	case k.Metadata.Transit.DeletionForbidden:
-		return "The key does not allow its deletion. Set deletion_allowed with a client of Vault first."
+		return "The key does not allow deletion. Set deletion_allowed with a Vault client first."
 	case slices.ContainsFunc(k.Registrations, func(r kms.Registration) bool { return r.PreventKeyDeletion }):
 		return "A registration prevents the deletion. Remove it first."
 	case k.Metadata.Policies.DualAuthDelete.Enabled && k.Authorization == nil:
@@ -124,7 +124,7 @@ func (s *Server) showKeys(w http.ResponseWriter, r *request) (err error) {
 		p.Filters = append(p.Filters, filter{stateName(one.state), link(one.value, ""), one.value == p.State})
 	}
 	if find.State == nil && p.State != "" {
-		return kms.ErrBadQuery.WithDetail("there is no such state of a key")
+		return kms.ErrBadQuery.WithDetail("there is no such key state")
 	}
 	keys, next, err := s.Service.Find(r.Context(), r.callerIn(p.KeyRing), find)
 	if err != nil {

@@ -133,7 +133,7 @@ func TestKMIPObjectsAreListed(t *testing.T) {
 	b.follow(p, "Next").want(t, "orders has 27 objects", "Two objects on this page", ">key-0<", "First page")
 	b.get(a.path+"?q=key-2").want(t, "orders has 27 objects", "One object on this page", ids[2])
 	b.get(a.path+"?q=key").want(t, "orders has 27 objects", "No object has exactly this name")
-	b.get("/ui/").want(t, "All three crypto units hold the same master key", `title="KMIP objects">27<`, "KMIP clients work as always")
+	b.get("/ui/").want(t, "All three crypto units hold the same master key", `title="KMIP objects">27<`, "KMIP clients work as usual")
 
 	for _, id := range ids {
 		a.do(kmip.Destroy, kmipclient.ID(id))
@@ -207,6 +207,6 @@ func TestKMIPPagesWorkDuringARotation(t *testing.T) {
 	a.AdvanceTo(fsm.StateRewrapping)
 	a.create("disk")
 	b := a.manager
-	b.get("/ui/").want(t, "The master key is being rotated: 0% of the keys are done", "KMIP clients work as always")
+	b.get("/ui/").want(t, "The master key is being rotated: 0% of the keys are done", "KMIP clients work as usual")
 	b.send(b.get("/ui/kmip"), "/kmip", "name", "second", "key", "root").want(t, "second has no objects")
 }

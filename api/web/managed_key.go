@@ -70,10 +70,10 @@ func (s *Server) showOutOfSync(w http.ResponseWriter, r *request) error {
 	}
 	p.Path, p.PathURL = "Vaults", vaultsPath
 	p.Headline = theme.Sentence(theme.Words(uint64(len(p.Keys)), "managed key is", "managed keys are")) + " out of sync"
-	p.Text = "Such a key is not the same in all its keystores." + when(len(p.Keys) > 0, " Open it to see what helps.")
+	p.Text = "Such a key differs between its keystores." + when(len(p.Keys) > 0, " Open it to see how to fix it.")
 	if len(p.Keys) > keysPerPage {
 		p.Keys, p.Headline = p.Keys[:keysPerPage], fmt.Sprintf("More than %d managed keys are out of sync", keysPerPage)
-		p.Text += " The page of a vault lists all of its own."
+		p.Text += " Each vault’s page has its full list."
 	}
 	return s.show(w, r, "out-of-sync", p)
 }
@@ -111,7 +111,7 @@ func (p *vaultPage) describeManagedKey() {
 	p.Headline = k.Name + " is " + strings.ToLower(managedStates[k.State])
 	p.Text = map[orchestrator.State]string{
 		orchestrator.PreActivation: "No keystore gets it until it is activated.",
-		orchestrator.Active:        cmp.Or(when(len(k.Copies) == 0, "No keystore has it."), "It was the same in all its keystores at its last check."),
+		orchestrator.Active:        cmp.Or(when(len(k.Copies) == 0, "No keystore has it."), "It was in sync in all its keystores at its last check."),
 		orchestrator.Deactivated:   "Applications cannot use it. It keeps its material, and can be activated again.",
 		orchestrator.Destroyed:     "Its material is gone for good.",
 	}[k.State]
@@ -119,9 +119,9 @@ func (p *vaultPage) describeManagedKey() {
 	if len(wrong) > 0 {
 		p.Headline = k.Name + " is out of sync in " + byNumber(len(wrong), wrong[0].Store.Name, words(len(wrong), "keystore"))
 		p.Text = describeCopy(wrong[0]) + cmp.Or(
-			when(wrong[0].Pending || wrong[0].Failures > 0, " Tumbler keeps trying by itself. Load the page again to see how far it is."),
+			when(wrong[0].Pending || wrong[0].Failures > 0, " Tumbler keeps retrying. Reload the page to see its progress."),
 			when(wrong[0].Status == keystore.StatusWrongKey, " If another key has its name there, free that name first. Then sync the key."),
-			" This stays so until somebody syncs the key.")
+			" It stays that way until somebody syncs the key.")
 	}
 	if k.IsRotating() {
 		p.Text += fmt.Sprintf(" Version %d is in use until every keystore has version %d.", k.InUse, len(k.Versions))
@@ -140,7 +140,7 @@ func (p *vaultPage) addManagedKeyActions() {
 	var (
 		sync   = p.addFor(&k.Entry, "sync-managed", when(len(k.Copies) == 0, "No keystore has the key."))
 		rotate = p.addFor(&k.Entry, "rotate-managed", cmp.Or(notActive, when(k.IsRotating(), "The last rotation has not reached every keystore. Sync the key first."),
-			when(len(k.Versions) >= orchestrator.MaxVersions, "The key can have no more versions.")))
+			when(len(k.Versions) >= orchestrator.MaxVersions, "The key has reached its version limit.")))
 		activate   = p.addFor(&k.Entry, "activate", cmp.Or(destroyed, when(isActive, "The key is active.")))
 		deactivate = p.addFor(&k.Entry, "deactivate", notActive)
 		align      = p.addFor(&k.Entry, "align", destroyed)

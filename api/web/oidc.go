@@ -355,7 +355,7 @@ func (p *openIDProvider) exchange(ctx context.Context, d discovery, code string,
 		return nil, err
 	}
 	if id.Nonce != a.nonce {
-		return nil, errors.New("the ID token is for another attempt to sign in")
+		return nil, errors.New("the ID token is for another sign-in attempt")
 	}
 	if err := id.Claims(&claims); err != nil {
 		return nil, err
@@ -372,7 +372,7 @@ func (p *openIDProvider) exchange(ctx context.Context, d discovery, code string,
 		return nil, err
 	}
 	if info.Subject != id.Subject {
-		return nil, errors.New("the provider's information is about another person than the ID token")
+		return nil, errors.New("the provider's information is about a different person than the ID token")
 	}
 	return claims, info.Claims(&claims)
 }
@@ -388,5 +388,5 @@ func (p *openIDProvider) explain(err error) error {
 		problem = "This node cannot reach " + p.Name + "."
 	}
 	// The error is shortened, since it may contain the provider's whole response.
-	return kms.ErrUnavailable.WithDetail("%s Sign in with an API key, or try again later. The log of the node has the reason.", problem).WithCause(fmt.Errorf("%.500s", err.Error()))
+	return kms.ErrUnavailable.WithDetail("%s Sign in with an API key, or try again later. See the node log for the reason.", problem).WithCause(fmt.Errorf("%.500s", err.Error()))
 }

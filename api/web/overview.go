@@ -169,7 +169,7 @@ func describeNewNode(o client.Overview) (heading, *theme.Commands) {
 }
 
 func describeNewCluster(o client.Overview) (heading, *theme.Commands) {
-	return heading{Headline: "Three commands lead to your first key",
+	return heading{Headline: "Create your first key with three commands",
 			Text: theme.Sentence(theme.Words(uint64(len(o.Units)), "crypto unit has joined. It has", "crypto units have joined. They have")) + " no master key yet."},
 		&theme.Commands{Where: "Run these on an administrator’s workstation, one after the other", Items: []theme.Command{
 			{Heading: "1. Make the master key", Text: "This also names the administrators. From then on, two of the three sign every change.",
@@ -182,13 +182,13 @@ func describeNewCluster(o client.Overview) (heading, *theme.Commands) {
 
 func describeNoLeader(o client.Overview) (heading, *theme.Commands) {
 	out := heading{Headline: "The cluster has no leader", Text: fmt.Sprintf("%d of %d nodes answer, and more than half must run. Until then no application can use keys, "+
-		"and this page may be old.", o.Cluster.Alive, o.Cluster.Members)}
+		"and this page may be out of date.", o.Cluster.Alive, o.Cluster.Members)}
 	if o.Node.NotReady != "" && !strings.HasPrefix(o.Node.NotReady, client.ReasonNoLeader) { // starting nodes is not enough, or is wrong
 		out.Text = theme.Sentence(o.Node.NotReady)
 		return out, nil
 	}
 	if o.Cluster.Alive > o.Cluster.Members/2 {
-		out.Text = "More than half of the nodes answer. They choose a leader within seconds. Until then no application can use keys."
+		out.Text = "More than half of the nodes answer. They elect a leader within seconds. Until then no application can use keys."
 		return out, nil
 	}
 	var down []uint32
@@ -257,7 +257,7 @@ func describeUnits(o client.Overview) (heading, *theme.Commands) {
 		}
 		if age.TooOld() {
 			out.Headline = "The master key is older than allowed: rotate it"
-			out.Text = "Applications work as always. " + strings.Replace(out.Text, "It", "The key", 1)
+			out.Text = "Applications work as usual. " + strings.Replace(out.Text, "It", "The key", 1)
 		}
 	}
 	if len(o.History) > 0 {
@@ -287,7 +287,7 @@ func numbers(units []uint32) string {
 // describeDown describes a cluster in which crypto units do not answer.
 func describeDown(o client.Overview, down []uint32, serve string) (heading, *theme.Commands) {
 	out := heading{Headline: fmt.Sprintf("Crypto %s %s down; %s", theme.UnitNames(down), isOrAre(down), serve)}
-	items := startCommands(o, down, " The current master key then comes by itself.")
+	items := startCommands(o, down, " The current master key is then installed automatically.")
 	var fenced []uint32
 	for _, u := range o.Units {
 		if slices.Contains(down, u.Number) {
@@ -324,9 +324,9 @@ func describeRotation(o client.Overview) (heading, *theme.Commands) {
 	out := heading{Dialogs: []theme.Dialog{cancelDialog()}}
 	switch r.Order.Kind {
 	case "init":
-		out.Headline, out.Text = "The first master key is being made", "Applications can use keys when all crypto units have it."
+		out.Headline, out.Text = "The first master key is being created", "Applications can use keys when all crypto units have it."
 	case "recover":
-		out.Headline, out.Text = "Crypto units get the master key again", "Applications work as always."
+		out.Headline, out.Text = "Crypto units are recovering the master key", "Applications work as usual."
 	default:
 		out.Headline, out.Text = "The master key rotation has started", serviceText(o, r)
 	}
@@ -340,16 +340,16 @@ func describeRotation(o client.Overview) (heading, *theme.Commands) {
 	case client.StateRewrapping, client.StateVerifying:
 		out.Headline = fmt.Sprintf("The master key is being rotated: %d%% of the keys are done", int(r.Keys.Percent))
 	case client.StateActivating:
-		out.Headline = "The new master key is in use, and the crypto units switch to it"
+		out.Headline = "The new master key is in use, and the crypto units are switching to it"
 		if r.Order.Kind != "rotate" {
-			out.Headline = "The crypto units switch to the master key"
+			out.Headline = "The crypto units are switching to the master key"
 		}
 	case client.StateCancelling:
 		out.Headline = "The rotation is being cancelled"
 		out.Text = "The new master key is discarded, and no key changes."
 	}
 	if down := unitsDown(r); len(down) > 0 {
-		out.Text += fmt.Sprintf(" Crypto %s %s down; the others go on.", theme.UnitNames(down), isOrAre(down))
+		out.Text += fmt.Sprintf(" Crypto %s %s down; the others continue.", theme.UnitNames(down), isOrAre(down))
 	}
 	return out, nil
 }
@@ -367,13 +367,13 @@ func unitsDown(r client.RotationStatus) (down []uint32) {
 func serviceText(o client.Overview, r client.RotationStatus) string {
 	if !slices.Contains(o.Service.BlockedOperations, "create") {
 		if r.Order.KeyParts > 0 && r.Order.Policy == "restricted" && r.Keys.Highest > 0 && r.State != client.StateCancelling {
-			return "Applications work as always. The policy restricted begins when an administrator signs Rotate."
+			return "Applications work as usual. The restricted policy takes effect when an administrator signs Rotate."
 		}
-		return "Applications work as always."
+		return "Applications work as usual."
 	}
 	when := "after the rotation"
 	if left := theme.TimeLeft(r); left > 0 && !r.Hold {
 		when = "in about " + theme.Estimate(left)
 	}
-	return "Applications can read, wrap and unwrap as always. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then." + kmipText(o)
+	return "Applications can read, wrap and unwrap as usual. They can create and rotate keys again " + when + ". GREP11 and PKCS #11 wait until then." + kmipText(o)
 }

@@ -35,7 +35,7 @@ func TestHeadlines(t *testing.T) {
 		"The cluster has no leader | 1 of 3 nodes answer, and more than half must run | tumbler node run": func(o *client.Overview) {
 			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive = 0, 1, false
 		},
-		"The cluster has no leader | They choose a leader within seconds":                                                                                 func(o *client.Overview) { o.Cluster.Leader = 0 },
+		"The cluster has no leader | They elect a leader within seconds":                                                                                  func(o *client.Overview) { o.Cluster.Leader = 0 },
 		"Crypto unit 2 is down; unit 1 serves all keys | The last rotation ended without unit 2. | Run this for unit 2 (fra-2). | tumbler node replace 2": func(o *client.Overview) { o.Units[1].Alive, o.Units[1].Fenced = false, true },
 		"Crypto units 1 and 2 are down; no unit serves keys | tumbler node replace 1 | tumbler node replace 2":                                            func(o *client.Overview) { o.Units[0].Alive, o.Units[1].Alive = false, false },
 		"The cluster has no leader | 1 of 3 nodes answer | tumbler node run": func(o *client.Overview) { // it may have missed the first master key
@@ -52,44 +52,44 @@ func TestHeadlines(t *testing.T) {
 			o.Units[2].Ready, o.Units[2].NotReady = false, "the disk is full"
 		},
 		"Crypto unit 3 is not enrolled | tumbler tke enroll --units 3 | tumbler tke auto-mk-rotate": func(o *client.Overview) { o.Units[2].Enrolled = false },
-		"The crypto units wait for the parts of the new master key | tumbler tke app | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
+		"The crypto units are waiting for the parts of the new master key | tumbler tke app | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
 			r.Order.KeyParts, r.Order.Generator = 3, 0
 			r.Stall = &client.Stall{Cause: client.StallKeyParts}
 		}),
-		"The new master key waits for the administrators’ approval | and commit the key | tumbler tke app": rotation(client.StateCommitting, func(r *client.RotationStatus) {
+		"The new master key is waiting for the administrators’ approval | and commit the key | tumbler tke app": rotation(client.StateCommitting, func(r *client.RotationStatus) {
 			r.Stall = &client.Stall{Cause: client.StallSignatures}
 		}),
-		"The new master key waits for the administrators’ approval | Make the committed key the current one | One administrator signs.": rotation(client.StateCommitting, func(r *client.RotationStatus) {
+		"The new master key is waiting for the administrators’ approval | Make the committed key the current one | One administrator signs.": rotation(client.StateCommitting, func(r *client.RotationStatus) {
 			r.Stall = &client.Stall{Cause: client.StallSignatures}
 			for i := range r.Units {
 				r.Units[i].Registers.New.State = client.RegisterFullCommitted
 			}
 		}),
-		"The rotation waits for approval | All keys but the excluded ones are rewrapped and verified": rotation(client.StateRewrapped, func(r *client.RotationStatus) {
+		"The rotation is waiting for approval | All keys but the excluded ones are rewrapped and verified": rotation(client.StateRewrapped, func(r *client.RotationStatus) {
 			r.Keys.Quarantined, r.Stall = 1, &client.Stall{Cause: client.StallActivation, WaitsFor: "approval"}
 		}),
-		"The new master key waits for crypto unit 3, which is down | tumbler node run | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
+		"The new master key is waiting for crypto unit 3, which is down | tumbler node run | tumbler tke rotation cancel": rotation(client.StateLoading, func(r *client.RotationStatus) {
 			r.Order.KeyParts, r.Units[2].Alive, r.Units[2].AwaitedStatement = 2, false, "loaded"
 			r.Stall = &client.Stall{Cause: client.StallUnitDown, Units: []uint32{3}}
 		}),
-		"The master key is being rotated: 0% of the keys are done | They can create and rotate keys again after the rotation. | Crypto unit 3 is down; the others go on.": rotation(client.StateRewrapping,
+		"The master key is being rotated: 0% of the keys are done | They can create and rotate keys again after the rotation. | Crypto unit 3 is down; the others continue.": rotation(client.StateRewrapping,
 			func(r *client.RotationStatus) { r.Units[2].Alive = false }),
-		"The rotation waits for alice, who paused it | 40% of the keys are done | tumbler tke rotation resume": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
+		"The rotation is waiting for alice, who paused it | 40% of the keys are done | tumbler tke rotation resume": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
 			r.Keys.Percent, r.Throttle = 40, &client.Throttle{Paused: true, By: "alice"}
 			r.Stall = &client.Stall{Cause: client.StallPaused, WaitsFor: "alice, who paused it"}
 		}),
-		"The rotation waits for space | again after the rotation. | Make space. | low disk warn": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
+		"The rotation is waiting for space | again after the rotation. | Free up space. | low disk warn": rotation(client.StateRewrapping, func(r *client.RotationStatus) {
 			r.Keys = client.KeyProgress{Rewrapped: 900, Percent: 40, KeysPerSecond: 9}
-			r.Stall = &client.Stall{Cause: client.StallDisk, Units: []uint32{2}, WaitsFor: "space", Advice: "Make space"}
+			r.Stall = &client.Stall{Cause: client.StallDisk, Units: []uint32{2}, WaitsFor: "space", Advice: "Free up space"}
 		}),
-		"The end of the rotation waits for crypto unit 3, which is down | timeouts.fence": rotation(client.StateActivating, func(r *client.RotationStatus) {
+		"The end of the rotation is waiting for crypto unit 3, which is down | timeouts.fence": rotation(client.StateActivating, func(r *client.RotationStatus) {
 			r.Stall = &client.Stall{Cause: client.StallUnitDown, Units: []uint32{3}}
 		}),
 		"The master key is older than allowed: rotate it | is 3 days old | --policy online | your two PKCS #11 tokens stops": func(o *client.Overview) {
 			o.Cluster.MasterKeyAge, o.PKCS11Tokens = &client.MasterKeyAge{Seconds: 3 * 86400, MaxSeconds: 86400}, 2
 		},
-		"The new master key is in use, and the crypto units switch to it":   rotation(client.StateActivating, nil),
-		"The rotation is being cancelled | The new master key is discarded": rotation(client.StateCancelling, nil),
+		"The new master key is in use, and the crypto units are switching to it": rotation(client.StateActivating, nil),
+		"The rotation is being cancelled | The new master key is discarded":      rotation(client.StateCancelling, nil),
 		"The rotation is blocked: two keys cannot be decrypted | Start unit 3 | tumbler tke rotation quarantine": rotation(client.StateBlocked, func(r *client.RotationStatus) {
 			r.SuspectBlobs, r.Units[2].Alive = make([]client.SuspectBlob, 2), false
 			r.Stall = &client.Stall{Cause: client.StallBlocked}

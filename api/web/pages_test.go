@@ -52,7 +52,7 @@ func TestRotation(t *testing.T) {
 	b.get("/ui/keys").want(t, "20 keys", "This has to wait for the end of the master key rotation.", `commandfor="create" disabled`, "disabled>Rotate…")
 	b.get("/ui/rotations").want(t, "No rotation yet", "Rewrap</th><td>This step is in progress.", "0 of 20")
 	s.AdvanceTo(fsm.StateRewrapped)
-	overview().want(t, "The rotation waits for an administrator to activate the new master key", "All keys are rewrapped and verified", "tumbler tke rotation activate")
+	overview().want(t, "The rotation is waiting for an administrator to activate the new master key", "All keys are rewrapped and verified", "tumbler tke rotation activate")
 	s.MustPropose(s.Approval(order.StepActivate))
 	s.AdvanceTo(fsm.StateComplete)
 	overview().want(t, "All three crypto units hold the same master key", "Every key was verified under it.", "22 keys <")
@@ -111,7 +111,7 @@ func TestClusterWithoutMasterKey(t *testing.T) {
 		headline string
 		command  string
 	}{
-		{testcluster.Options{Uninitialized: true}, "Three commands lead to your first key", "tumbler tke auto-init"},
+		{testcluster.Options{Uninitialized: true}, "Create your first key with three commands", "tumbler tke auto-init"},
 		{testcluster.Options{NotBootstrapped: true}, "This node belongs to no cluster yet", "tumbler cluster bootstrap"},
 	} {
 		s := newTestServer(t, test.options)
@@ -252,7 +252,7 @@ func TestKeys(t *testing.T) {
 	reader := s.signInAs(kms.RoleReader)
 	reader.get(made.path).want(t, "orders &amp; &#34;co&#34; is active", "This needs the role Manager for this key.", `commandfor="delete" disabled`)
 	reader.get(made.path+"?open=delete").want(t, "orders &amp; &#34;co&#34; is active", "<small>Delete: This needs the role Manager")
-	if p := reader.get(made.path); strings.Contains(p.text, "Last calls") {
+	if p := reader.get(made.path); strings.Contains(p.text, "Recent calls") {
 		t.Errorf("a Reader sees who has used the key: %s", p)
 	}
 	if p := reader.get("/ui/keys?q=order"); !strings.Contains(p.text[strings.Index(p.text, `id="results"`):], `href="/ui/keys?q=order&amp;state=active"`) {

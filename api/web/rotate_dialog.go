@@ -13,7 +13,7 @@ func rotateDialog(o client.Overview) theme.Dialog {
 		Text: "Run one of these on an administrator’s workstation. " + signers(o) + " it there. " +
 			"If custodians bring the new master key in parts, run `tumbler tke app` instead.",
 		Choices: &theme.Commands{Items: []theme.Command{
-			{Heading: "Online", Text: "Nothing stops. Applications work as always.", Command: rotate + "online"},
+			{Heading: "Online", Text: "Nothing stops. Applications work as usual.", Command: rotate + "online"},
 			{Heading: "Restricted, the default", Text: restrictedText(o) + kmipText(o), Command: rotate + "restricted"},
 		}}}
 }
@@ -21,7 +21,7 @@ func rotateDialog(o client.Overview) theme.Dialog {
 // kmipText returns a sentence, after a space, if the cluster has KMIP objects. Without it, people
 // would think that the policy restricted also stops new keys of KMIP clients.
 func kmipText(o client.Overview) string {
-	return when(o.KMIPObjects > 0, " KMIP clients work as always, and can create keys.")
+	return when(o.KMIPObjects > 0, " KMIP clients work as usual, and can create keys.")
 }
 
 // restrictedText says what the policy restricted would stop in this cluster.
@@ -30,11 +30,11 @@ func restrictedText(o client.Overview) string {
 	switch {
 	case o.PKCS11Tokens > 0:
 		text += "All use of GREP11 and of your " + theme.Words(uint64(o.PKCS11Tokens), "PKCS #11 token") +
-			" stops, also signing and decrypting."
+			" stops, including signing and decrypting."
 	case o.HeldBlobs:
-		text += "All use of GREP11 stops, also signing and decrypting."
+		text += "All use of GREP11 stops, including signing and decrypting."
 	default:
 		return text + "GREP11 and PKCS #11 stop too, but this cluster has no keys for them."
 	}
-	return text + " Afterwards programs must rewrap their blobs, and make their session objects again."
+	return text + " Afterwards programs must rewrap their blobs, and recreate their session objects."
 }

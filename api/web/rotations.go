@@ -108,7 +108,7 @@ func (s *Server) showRotations(w http.ResponseWriter, r *request) error {
 	p.Text = "The crypto units sign a receipt for each rotation. You can check it without the cluster. The numbers include every key version, and the system internal keys."
 	switch {
 	case older > 0: // the counts above leave out older rotations
-		p.Headline = "The last rotations"
+		p.Headline = "Recent rotations"
 	case finished == 0:
 		p.Headline = "No rotation yet"
 	case excluded > 0:
@@ -189,7 +189,7 @@ func unfinishedText(times []client.StateTime) string {
 // stepTexts returns for each state the name of the step, and what happened in it.
 func stepTexts(r client.RotationStatus) map[string][2]string {
 	made := fmt.Sprintf("Unit %d made the new master key.", r.Order.Generator)
-	load := [2]string{"Transfer", "It went encrypted to the other crypto units."}
+	load := [2]string{"Transfer", "It was sent encrypted to the other crypto units."}
 	if r.Order.KeyParts > 0 {
 		load = [2]string{"Load", fmt.Sprintf("Custodians brought %d parts of the new master key.", r.Order.KeyParts)}
 	}

@@ -314,7 +314,7 @@ func (s *Server) write(w http.ResponseWriter, status int, name string, data any)
 	text, err := s.render(name, data)
 	if err != nil { // the templates do not fit the data
 		s.Logger.Error("cannot make a page", "page", name, "error", err)
-		http.Error(w, "This page cannot be shown. The log of the node has the reason.", http.StatusInternalServerError)
+		http.Error(w, "This page cannot be shown. See the node log for the reason.", http.StatusInternalServerError)
 		return
 	}
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
@@ -403,7 +403,7 @@ func (s *Server) reject(w http.ResponseWriter, r *request, err error) call.Rejec
 	overload.DrainBody(w, r.Request)
 	switch {
 	case e.Code == kms.ErrOutcomeUnknown.Code: // the usual advice is for programs
-		e.Problem, e.Advice = cmp.Or(e.Problem, "this may have been done"), "look whether it was done before you repeat it"
+		e.Problem, e.Advice = cmp.Or(e.Problem, "this may have been done"), "check whether it was done before you repeat it"
 	case e.Problem == "":
 		e.Problem = "this did not work"
 	}

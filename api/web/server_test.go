@@ -329,7 +329,7 @@ func TestErrorPages(t *testing.T) {
 	b := s.signInAs(kms.RoleManager)
 	for path, want := range map[string]string{
 		"/ui/nothing": "404 There is no such page", "/ui//keys": "404 There is no such page", "/ui/keys/nothing": "404 This instance has no key with the id or alias &#34;nothing&#34;",
-		"/ui/keys?state=x": "400 There is no such state of a key", "/ui/rotations/x": "404 There is no such rotation",
+		"/ui/keys?state=x": "400 There is no such key state", "/ui/rotations/x": "404 There is no such rotation",
 		"/ui/rotations/x/receipt": "404 &#34;x&#34; is not the digest of an order: want 64 hex digits",
 	} {
 		p := b.get(path)

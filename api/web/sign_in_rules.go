@@ -29,7 +29,7 @@ func (s *Server) showRules(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	p.describe(len(all), "sign-in rule", "A rule gives a workload the roles of an API key. The workload shows its own JWT or certificate, and needs no secret.")
+	p.describe(len(all), "sign-in rule", "A rule gives a workload the roles of an API key. The workload presents its own JWT or certificate, and needs no secret.")
 	p.Main = p.add("create-rule", when(len(p.Issuers) == 0, "A Manager of the instance must add an issuer first."))
 	p.Main.options = map[string][]string{}
 	for _, issuer := range p.Issuers {

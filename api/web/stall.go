@@ -8,7 +8,7 @@ import (
 	"tumbler/api/web/theme"
 )
 
-// describeStall describes an open order that stands still. out says what applications can do.
+// describeStall describes an open order that is stalled. out says what applications can do.
 func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 	r, stall := *o.Rotation, o.Rotation.Stall
 	run := func(where, heading, text, command string) *theme.Commands {
@@ -16,7 +16,7 @@ func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 		return &theme.Commands{Where: where, Items: []theme.Command{item}}
 	}
 	const asOperator = "Run this with the certificate of an operator"
-	out.Headline = "The rotation waits for " + stall.WaitsFor
+	out.Headline = "The rotation is waiting for " + stall.WaitsFor
 	switch stall.Cause {
 	case client.StallBlocked:
 		return describeBlocked(o, r)
@@ -28,11 +28,11 @@ func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 		return out, run(asOperator, "Continue the rotation",
 			fmt.Sprintf("%d%% of the keys are done.", int(r.Keys.Percent)), "tumbler tke rotation resume")
 	case client.StallKeyParts:
-		out.Headline = "The crypto units wait for the parts of the new master key"
+		out.Headline = "The crypto units are waiting for the parts of the new master key"
 		return out, run("On the workstations of the custodians", "Load the parts",
 			"Each custodian brings one.", "tumbler tke app")
 	case client.StallSignatures:
-		out.Headline = "The new master key waits for the administrators’ approval"
+		out.Headline = "The new master key is waiting for the administrators’ approval"
 		if !slices.ContainsFunc(r.Units, r.Awaits) {
 			return out, run(onWorkstation, "Make the committed key the current one",
 				"One administrator signs.", "tumbler tke app")
@@ -51,7 +51,7 @@ func describeStall(o client.Overview, out heading) (heading, *theme.Commands) {
 // describeAwaitedUnits describes an order that waits for crypto units that are down.
 func describeAwaitedUnits(o client.Overview, r client.RotationStatus, out heading) (heading, *theme.Commands) {
 	down := r.Stall.Units
-	waits := fmt.Sprintf(" waits for crypto %s, which %s down", theme.UnitNames(down), isOrAre(down))
+	waits := fmt.Sprintf(" is waiting for crypto %s, which %s down", theme.UnitNames(down), isOrAre(down))
 	commands := &theme.Commands{Where: "Every crypto unit must confirm this step", Items: startCommands(o, down, "")}
 	if r.State == client.StateActivating || r.State == client.StateCancelling {
 		out.Headline = "The end of the rotation" + waits
@@ -98,6 +98,6 @@ func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *them
 		{Heading: "Or cancel the rotation", Text: "No key changes. One administrator signs.", Command: "tumbler tke rotation cancel"},
 	}}
 	commands.Items = append(startCommands(o, unitsDown(r),
-		" It may still be able to decrypt the key. The rotation then continues by itself."), commands.Items...)
+		" It may still be able to decrypt the key. The rotation then continues automatically."), commands.Items...)
 	return out, commands
 }

@@ -138,8 +138,8 @@ func (s *Server) showVaults(w http.ResponseWriter, r *request) (err error) {
 		return err
 	}
 	p.Headline = theme.Sentence(words(len(p.Vaults), "vault"))
-	p.Text = "A vault keeps its keys the same in many keystores." + when(p.Side.OnlyKeys, " You see only those for which you have a role.")
-	p.Main = p.add("create-vault", when(len(p.Vaults) >= orchestrator.MaxVaults, "The instance can have no more vaults. Delete one first."))
+	p.Text = "A vault keeps its keys in sync across many keystores." + when(p.Side.OnlyKeys, " You see only those for which you have a role.")
+	p.Main = p.add("create-vault", when(len(p.Vaults) >= orchestrator.MaxVaults, "The instance has reached its vault limit. Delete one first."))
 	return s.show(w, r, "vaults", p)
 }
 
@@ -198,9 +198,9 @@ func (p *vaultPage) describeVault(keys []*orchestrator.Key) bool {
 		p.Headline, p.Text = p.Vault.Name+" has no keys yet", "A key needs a keystore, and a template that selects the keystore."
 	case wrong > 0:
 		p.Headline = some(wrong, "out of sync")
-		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(wrong < len(keys), " Every other key is the same in all its keystores.")
+		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(wrong < len(keys), " Every other key is in sync in all its keystores.")
 	default:
-		p.Headline, p.Text = some(len(keys), "in sync"), "Every key was the same in all its keystores at its last check."
+		p.Headline, p.Text = some(len(keys), "in sync"), "Every key was in sync in all its keystores at its last check."
 	}
 	return wrong == 0
 }
@@ -271,9 +271,9 @@ func (s *Server) showKeystore(w http.ResponseWriter, r *request) error {
 	p.Keystore = k
 	p.Headline = k.Name + map[orchestrator.Health]string{
 		orchestrator.Healthy: " works", orchestrator.NotResponding: " does not answer", orchestrator.ConfigurationError: " has settings that do not work"}[health]
-	p.Text = cmp.Or(when(message != "", sentence(message)+" Changes of its keys wait until it works."), "It has just answered this node.")
+	p.Text = cmp.Or(when(message != "", sentence(message)+" Changes to its keys wait until it works."), "It has just answered this node.")
 	if k.Closing != "" {
-		p.Headline, p.Text = k.Name+" is being deleted", fmt.Sprintf("It is gone once the mode %s was applied to each of its keys. %s", k.Closing, p.Text)
+		p.Headline, p.Text = k.Name+" is being deleted", fmt.Sprintf("It is gone once the mode %s has been applied to each of its keys. %s", k.Closing, p.Text)
 	}
 	edit := p.addFor(&k.Entry, "edit-keystore", "", "groups", strings.Join(k.Groups, "\n"))
 	renew := p.addFor(&k.Entry, "renew", when(k.Connection.IsInternal(), "This cluster needs no credentials."), "type", string(k.Connection.Type))
@@ -294,7 +294,7 @@ func (s *Server) showTemplates(w http.ResponseWriter, r *request) error {
 		return err
 	}
 	p.Templates = all
-	p.Headline, p.Text = p.Vault.Name+" has "+words(len(all), "template"), "A template says what new keys are like, and to which keystores they go."
+	p.Headline, p.Text = p.Vault.Name+" has "+words(len(all), "template"), "A template defines the properties of new keys, and which keystores they go to."
 	p.Main = p.addNew("add-template", len(all), orchestrator.MaxTemplates, "", templateValues(&orchestrator.Template{
 		Bits: 256, State: orchestrator.Active, Targets: []orchestrator.Target{{Type: keystore.TypeKMS, Group: orchestrator.DefaultGroup}}})...)
 	return s.show(w, r, "templates", p)
@@ -328,7 +328,7 @@ func (s *Server) showVaultSettings(w http.ResponseWriter, r *request) error {
 	v := p.Vault
 	p.Headline, p.Text = v.Name+" has no dual control", "One user with the right role can make a change."
 	if v.DualControl {
-		p.Headline, p.Text = v.Name+" has dual control", "Every change but a sync waits until a second user approves it."
+		p.Headline, p.Text = v.Name+" has dual control", "Every change except a sync waits until a second user approves it."
 	}
 	p.Main = p.addFor(&v.Entry, "edit-vault", "", "enabled", when(v.DualControl, "on"))
 	p.Actions = []*form{p.addFor(&v.Entry, "delete-vault", when(v.Keys+v.Templates+v.Keystores > 0, "Delete its keys, templates and keystores first."))}
@@ -346,7 +346,7 @@ func (s *Server) showApprovals(w http.ResponseWriter, r *request) error {
 	}
 	p.Headline = fmt.Sprintf("%s in %s %s for approval", theme.Sentence(words(len(all), "change")), p.Vault.Name, byNumber(len(all), "waits", "wait"))
 	p.Text = cmp.Or(when(len(all) > 0, "Nothing is changed until a second user approves it. That user needs the role for the change too."),
-		when(p.Vault.DualControl, "Every change but a sync will wait here for a second user."), "The vault has no dual control, so changes are made at once.")
+		when(p.Vault.DualControl, "Every change except a sync will wait here for a second user."), "The vault has no dual control, so changes are made at once.")
 	slices.SortStableFunc(all, func(a, b *orchestrator.Approval) int { return cmp.Compare(b.Created.At, a.Created.At) })
 	pages := s.pages()
 	for _, a := range all {
@@ -356,7 +356,7 @@ func (s *Server) showApprovals(w http.ResponseWriter, r *request) error {
 			what = formKinds[pages[i].form].Submit
 		}
 		role, summary := p.missingVaultRole(action, a.Vault), what+": "+a.Summary
-		approve := p.addFor(&a.Entry, "approve", cmp.Or(role, when(a.IsByCaller, "You have asked for this, so another user must approve it.")), "summary", summary)
+		approve := p.addFor(&a.Entry, "approve", cmp.Or(role, when(a.IsByCaller, "You requested this, so another user must approve it.")), "summary", summary)
 		reject := p.addFor(&a.Entry, "reject", role, "summary", summary)
 		if approve.Disabled, reject.Disabled = cmp.Or(role, approve.Disabled), role; action == kms.ActionDeleteVault {
 			approve.Values.Del("vault") // no page of the vault can follow

@@ -64,7 +64,7 @@ func TestLifeOfAManagedKey(t *testing.T) {
 	p := b.send(first, "/rotate")
 	p.want(t, "orders is active", "<td>2</td>")
 	stale := b.send(first, "/deactivate")
-	stale.wantRejected(t, http.StatusPreconditionFailed, "Somebody has changed this meanwhile")
+	stale.wantRejected(t, http.StatusPreconditionFailed, "Someone else changed this in the meantime")
 	b.send(stale, "/deactivate").wantRejected(t, http.StatusPreconditionFailed)
 
 	template := b.send(b.follow(p, "Standard"), "/edit", "rotation", "P90D")
@@ -97,7 +97,7 @@ func TestAPendingCopyIsOutOfSync(t *testing.T) {
 		}
 	}).signInAs(kms.RoleManager)
 	vault := b.createVault(t)
-	b.send(b.get(vault), "/keys", "name", "orders").want(t, "orders is out of sync in Here", "has not reached the keystore yet", "keeps trying by itself")
+	b.send(b.get(vault), "/keys", "name", "orders").want(t, "orders is out of sync in Here", "has not reached the keystore yet", "keeps retrying")
 	b.get(vault+"?show=out-of-sync").want(t, "The key in Payments is out of sync", ">orders<", `<span class="tag">Out of sync`)
 }
 
@@ -157,7 +157,7 @@ func TestRolesAndApprovalsInAVault(t *testing.T) {
 	deployer.get(key.path).want(t, "orders is active", disabled("rotate-managed", "This needs the role KeyCreator for this vault."))
 
 	b.send(b.get(vault+"/settings"), "/settings", "enabled", "on").want(t, "Payments has dual control")
-	b.send(key, "/rotate").want(t, "One change in Payments waits for approval", "Rotate key", disabled("approve", "You have asked for this"))
+	b.send(key, "/rotate").want(t, "One change in Payments waits for approval", "Rotate key", disabled("approve", "You requested this"))
 	calls := audittest.Calls(t, s.auditDir)
 	if asked := calls[len(calls)-2]; asked.Action != string(kms.ActionRotateManagedKey) || asked.Outcome == "done" {
 		t.Errorf("the audit log has %+v for a change that waits", asked)

@@ -26,7 +26,7 @@ func exposedCommand(s command.Streams) *urfave.Command {
 			"   tumbler cluster exposed --kind api-key --ids",
 		Flags: command.AdminFlags(
 			command.StringFlag("kind", "list everything of one `KIND`, and not just a few of each kind"),
-			command.BoolFlag("ids", "with --kind: print only the IDs, one on each line"),
+			command.BoolFlag("ids", "with --kind: print only the IDs, one per line"),
 			command.BoolFlag("wait", "with --kind: wait until nothing of that kind is left"),
 		),
 		Action: command.AdminAction(s, listExposed),

@@ -72,7 +72,7 @@ func dumpLog(ctx context.Context, i *command.Invocation) error {
 		command.PrintLine(i.Streams.Err, "Entries before %d are left out: the node has replaced them by a snapshot.", log.First)
 	}
 	if log.Next != 0 {
-		command.PrintLine(i.Streams.Err, "The log goes on to entry %d. For the next entries, give --from %d.", log.Last, log.Next)
+		command.PrintLine(i.Streams.Err, "The log continues to entry %d. For the next entries, give --from %d.", log.Last, log.Next)
 	}
 	return i.PrintResult(entries, func(io.Writer) {})
 }

@@ -241,9 +241,9 @@ func showRestored(w io.Writer, r restoredCluster, config string) {
 		command.PrintLine(w, "To get those keys too, keep the later backups, and run this after step 3:\n    tumbler cluster backup take-keys %s", label.ShellQuote(r.LaterKeysIn))
 	}
 	if r.Practice && r.Recover {
-		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Go on, with the\naddresses of the restored nodes, and wipe their disks afterwards:")
+		command.PrintLine(w, "So the practice has not shown yet that the keys can be decrypted. Continue with the\naddresses of the restored nodes, and wipe their disks afterwards:")
 	} else if r.Practice {
-		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr go on, with the addresses of the restored nodes (practice/env, or --address):", r.DataDir)
+		command.PrintLine(w, "That completes the practice: wipe %s, because it has the real keys.\nOr continue with the addresses of the restored nodes (practice/env, or --address):", r.DataDir)
 	}
 	run := "tumbler node run --config " + label.ShellQuote(config)
 	if r.Owner != "" {

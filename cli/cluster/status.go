@@ -28,7 +28,7 @@ func statusCommand(s command.Streams) *urfave.Command {
 			"   3  degraded: it serves keys, with a node down or a warning\n" +
 			"   4  unavailable: the cluster serves no keys\n\n" +
 			"Example:\n   tumbler cluster status --address localhost:8443,localhost:8453",
-		Flags:  append([]urfave.Flag{command.BoolFlag("verbose", "show the nodes and all details, also if the cluster is healthy")}, command.AdminFlags()...),
+		Flags:  append([]urfave.Flag{command.BoolFlag("verbose", "show the nodes and all details, even if the cluster is healthy")}, command.AdminFlags()...),
 		Action: command.AdminAction(s, status),
 	}
 }
@@ -129,7 +129,7 @@ func (r report) printCluster(w io.Writer) {
 		command.PrintLine(w, "ROTATION %d", o.Number)
 		command.PrintFields(w, "State", fmt.Sprintf("%s, %.0f%%", o.State, o.Percent), "Waiting for", o.WaitingFor)
 		if o.Stall != nil {
-			command.PrintFields(w, "Stands still", "it waits for "+o.Stall.WaitsFor, "What to do", o.Stall.Advice)
+			command.PrintFields(w, "Stalled", "waiting for "+o.Stall.WaitsFor, "What to do", o.Stall.Advice)
 		}
 	}
 	command.PrintRetirement(w, r.Retirement)

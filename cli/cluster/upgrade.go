@@ -21,7 +21,7 @@ func upgradeCommands(s command.Streams) *urfave.Command {
 		Subcommands: []*urfave.Command{
 			{
 				Name:        "status",
-				Usage:       "Show the release of each node, and whether the former release can still start",
+				Usage:       "Show the release of each node, and whether the previous release can still start",
 				Description: "Example:\n   tumbler cluster upgrade status",
 				Flags:       command.AdminFlags(),
 				Action:      command.AdminAction(s, upgradeStatus),
@@ -29,7 +29,7 @@ func upgradeCommands(s command.Streams) *urfave.Command {
 			{
 				Name:  "finalize",
 				Usage: "Let the cluster use the formats of the new release. This cannot be undone",
-				Description: "Every member must run the new release, and answer. Afterwards the former release no longer starts.\n\n" +
+				Description: "Every member must run the new release, and answer. Afterwards the previous release no longer starts.\n\n" +
 					"Example:\n   tumbler cluster upgrade finalize --yes",
 				Flags:  command.AdminFlags(command.YesFlag("finalize the upgrade")),
 				Action: command.AdminAction(s, finalizeUpgrade),
@@ -121,9 +121,9 @@ func upgradeStatus(ctx context.Context, i *command.Invocation) error {
 		case upgradeUnknown:
 			command.PrintLine(w, "The release of node %s is not known, because it does not answer.", command.JoinNumbers(u.Waiting))
 		case upgradeInProgress:
-			command.PrintLine(w, "The former release can still start on every node.\nNext: start node %s with the new release.", command.JoinNumbers(u.Waiting))
+			command.PrintLine(w, "The previous release can still start on every node.\nNext: start node %s with the new release.", command.JoinNumbers(u.Waiting))
 		case upgradeAwaitsFinalize:
-			command.PrintLine(w, "The former release can still start on every node.\nWhen you trust the new one, run `tumbler cluster upgrade finalize`.")
+			command.PrintLine(w, "The previous release can still start on every node.\nWhen you trust the new one, run `tumbler cluster upgrade finalize`.")
 		}
 	})
 }
@@ -137,7 +137,7 @@ func finalizeUpgrade(ctx context.Context, i *command.Invocation) error {
 		return fmt.Errorf("nothing was changed: the cluster is at feature level %d already, and no node that answers supports a higher one. Node %s does not answer, "+
 			"so its release is unknown", s.Cluster.FeatureLevel, command.JoinNumbers(u.Waiting))
 	case u.State != upgradeNone:
-		if err := i.Confirm("Raise the feature level from %d to %d? The former release can never start again.", s.Cluster.FeatureLevel, u.Level); err != nil {
+		if err := i.Confirm("Raise the feature level from %d to %d? The previous release can never start again.", s.Cluster.FeatureLevel, u.Level); err != nil {
 			return err
 		}
 	}

@@ -55,7 +55,7 @@ func newReport(survey client.Survey) report {
 		r.Margin = safeguard.Margin(r.Members)
 	}
 	if o := r.Rotation; o != nil && o.Stall != nil && r.Verdict != unavailable {
-		r.Summary += ". The rotation waits for " + o.Stall.WaitsFor
+		r.Summary += ". The rotation is waiting for " + o.Stall.WaitsFor
 	}
 	return r
 }

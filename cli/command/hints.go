@@ -41,7 +41,7 @@ var kmsHints = map[string]string{
 		"current one: --import-token does that.",
 
 	"PROTECTED_RESOURCE_ERR": "`tumbler kms registration list KEY` shows the resources that need the key.\n" +
-		"To delete the key nevertheless, give --force.",
+		"To delete the key anyway, add --force.",
 	"PREV_KEY_DEL_ERR": "`tumbler kms registration list KEY` shows which registrations prevent it.\n" +
 		"First delete them with `tumbler kms registration delete KEY CRN`.",
 	"REGISTRATION_NOT_UNIQUE_ERR": "`tumbler kms registration replace KEY CRN` gives it other settings.",
@@ -51,7 +51,7 @@ var kmsHints = map[string]string{
 	"PKCS11_TOKEN_NOT_EMPTY_ERR": "`tumbler pkcs11 token show LABEL` lists its objects. --force destroys them.",
 
 	"KMIP_NOT_FOUND_ERR":     "`tumbler kmip adapter list` lists the adapters, and `tumbler kmip object list`\nthe objects of one.",
-	"KMIP_OBJECT_IN_USE_ERR": "To delete it nevertheless, give --force.",
+	"KMIP_OBJECT_IN_USE_ERR": "To delete it anyway, add --force.",
 
 	"IN_USE_ERR":          "`tumbler key list`, `tumbler template list` and `tumbler keystore list` show\nwhat a vault has. `tumbler keystore delete` takes --mode.",
 	"INVALID_STATE_ERR":   "`tumbler key show KEY` and `tumbler template show TEMPLATE` show the state.",

@@ -61,6 +61,6 @@ func (i *Invocation) AmbiguousError(word, noun string, found []Candidate) error 
 	if len(found) > most {
 		fmt.Fprintf(&list, "\nand %d more", len(found)-most)
 	}
-	problem := fmt.Sprintf("%q stands for more than one %s, and nothing was done", word, noun)
+	problem := fmt.Sprintf("%q matches more than one %s, and nothing was done", word, noun)
 	return &UsageError{Problem: problem, Command: CommandPath(i.Context), Advice: "Name one of them as the first column does:" + list.String()}
 }

@@ -88,7 +88,7 @@ func (i *Invocation) readLine() (string, error) {
 // rejects UTF-16, whose bytes would be taken for another answer.
 func asTyped(answer string, err error) (string, error) {
 	if strings.Contains(answer, "\x00") {
-		return "", errors.New("the answer on standard input is in UTF-16, or is no text: give it in UTF-8")
+		return "", errors.New("the answer on standard input is in UTF-16, or is not text: give it in UTF-8")
 	}
 	return strings.TrimPrefix(answer, textfile.Mark), err
 }

@@ -90,8 +90,8 @@ func Command(s command.Streams) *urfave.Command {
 				Flags:       slices.Concat([]urfave.Flag{dir}, command.OutputFlags()),
 				Action:      command.Action(s, status),
 			},
-			ofNodes("kill", "End nodes with SIGKILL, as a crash does", "Stopped nodes", func(_ context.Context, nodes ...*devcluster.Node) error { return devcluster.Kill(nodes...) }),
-			ofNodes("stop", "End nodes in order, with SIGTERM", "Stopped nodes", func(_ context.Context, nodes ...*devcluster.Node) error { return devcluster.Stop(nodes...) }),
+			ofNodes("kill", "Kill nodes with SIGKILL, to simulate a crash", "Stopped nodes", func(_ context.Context, nodes ...*devcluster.Node) error { return devcluster.Kill(nodes...) }),
+			ofNodes("stop", "Stop nodes gracefully, with SIGTERM", "Stopped nodes", func(_ context.Context, nodes ...*devcluster.Node) error { return devcluster.Stop(nodes...) }),
 			ofNodes("start", "Start nodes, and wait until they answer", "Running nodes", devcluster.Start),
 			ofNodes("wait", "Wait until nodes are ready", "Ready nodes", func(ctx context.Context, nodes ...*devcluster.Node) error {
 				return devcluster.WaitHealthy(ctx, "/readyz", nodes...)
@@ -245,7 +245,7 @@ func run(ctx context.Context, i *command.Invocation) (err error) {
 			return err
 		}
 	} else if c, err := devcluster.Open(dir); err == nil && c.Running() {
-		return fmt.Errorf("the cluster in %s is running already: `tumbler dev status --dir %[2]s` shows it, and `tumbler dev down --dir %[2]s` stops it", dir, label.ShellQuote(dir))
+		return fmt.Errorf("the cluster in %s is already running: `tumbler dev status --dir %[2]s` shows it, and `tumbler dev down --dir %[2]s` stops it", dir, label.ShellQuote(dir))
 	}
 	c, err := devcluster.Up(ctx, dir, o)
 	if err != nil {

@@ -107,7 +107,7 @@ func (n *Node) Path(name string) string { return filepath.Join(n.Dir, name) }
 // Launch starts the node's process, and does not wait until it is healthy.
 func (n *Node) Launch() error {
 	if n.Running() {
-		return fmt.Errorf("node %d is running already", n.Number)
+		return fmt.Errorf("node %d is already running", n.Number)
 	}
 	log, err := os.OpenFile(n.Path("log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {

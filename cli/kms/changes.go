@@ -87,7 +87,7 @@ func keyChanges() []keyChange {
 func aliasCommands(s command.Streams) *urfave.Command {
 	return &urfave.Command{Name: "alias", Usage: "Manage the aliases, by which programs find keys", Subcommands: changeCommands(s, []keyChange{{
 		name: "create", args: "KEY ALIAS", usage: "Give a key another alias",
-		help: "An alias stands for one key, wherever its ID can stand. It has 2 to 90 letters, digits, - and _. A key has up to 5.\n\n" +
+		help: "An alias identifies one key, and works wherever its ID does. It has 2 to 90 letters, digits, - and _. A key has up to 5.\n\n" +
 			"Example:\n   tumbler kms alias create orders orders-eu",
 		call:      (*client.KMS).CreateAlias,
 		isDone:    func(k client.Key, alias string) bool { return slices.Contains(k.Aliases, alias) },

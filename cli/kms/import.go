@@ -40,7 +40,7 @@ func importCommand(s command.Streams) *urfave.Command {
 			"Example:\n   echo '{\"name\":\"orders\",\"aliases\":[\"orders\"],\"payload\":\"…\"}' > keys.jsonl\n" +
 			"   tumbler kms import --bulk keys.jsonl --ids made.jsonl",
 		Flags: slices.Concat([]urfave.Flag{command.StringFlag("bulk", "`FILE` with the keys; - is standard input"),
-			command.StringFlag("ids", "write the name and ID of each created key to a new `FILE`, one on each line"),
+			command.StringFlag("ids", "write the name and ID of each created key to a new `FILE`, one per line"),
 			command.StringFlag("key-ring", "create the keys in this key `RING` instead of default"),
 			command.StringFlag("from", "start at this `LINE` of the file, from 1")}, command.KMSFlags()),
 		Action: command.Action(s, importKeys),

@@ -25,7 +25,7 @@ func importTokenCommands(s command.Streams) *urfave.Command {
 			{
 				Name:  "create",
 				Usage: "Create an import token, which replaces the previous one",
-				Description: "This takes some seconds. Key material that was encrypted for the previous token can no longer be imported.\n\n" +
+				Description: "This takes a few seconds. Key material that was encrypted for the previous token can no longer be imported.\n\n" +
 					"Example:\n   tumbler kms import-token create --expiration 1h --max-retrievals 10",
 				Flags: flags(
 					command.StringFlag("expiration", "`DURATION` until the token expires, from 5m to 24h; 10m by default"),

@@ -72,7 +72,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 				ArgsUsage: "KEY",
 				Description: "You can restore the key from 30 seconds to 30 days after the deletion, unless it is purged. Its aliases are free for other keys at once.\n\n" +
 					"A key with registrations needs --force. If a registration prevents the deletion, delete that first. " +
-					"A key with dual authorization needs `tumbler kms key set-for-deletion` by another user first, also with --force.\n\n" +
+					"A key with dual authorization needs `tumbler kms key set-for-deletion` by another user first, even with --force.\n\n" +
 					"Example:\n   tumbler kms key delete orders --yes",
 				Flags:  flags(command.YesFlag("delete the key"), command.BoolFlag("force", "delete the key even if resources are registered that need it")),
 				Action: command.Action(s, deleteKey),
@@ -127,7 +127,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 				Usage:     "Give a key, or all keys, new key material as a new version",
 				ArgsUsage: "[KEY]",
 				Description: "From now on the key wraps with the new version. It still unwraps what older versions wrapped. This does not change the master key: for that, see\n" +
-					"`tumbler tke auto-mk-rotate`. For a rotation by schedule, see `tumbler kms key-policy set`.\n\n" +
+					"`tumbler tke auto-mk-rotate`. For scheduled rotation, see `tumbler kms key-policy set`.\n\n" +
 					"--all rotates all root keys, signing keys and managed keys for which the API key has a role. " +
 					"It lists the keys that it cannot rotate, with what to do. The exit code is 1 only if a rotation has failed. " +
 					"It prints the value of --older-than that continues an interrupted run.\n\n" +
@@ -148,7 +148,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 			},
 			{
 				Name:      "versions",
-				Usage:     "List the versions of a key, the newest first",
+				Usage:     "List the versions of a key, newest first",
 				ArgsUsage: "KEY",
 				Description: "A second table shows about how many messages each version has encrypted through the " +
 					"transit interface. Rotate the key before that reaches the limit of 2^32.\n\n" +

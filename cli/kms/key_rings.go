@@ -48,13 +48,13 @@ func keyRingCommands(s command.Streams) *urfave.Command {
 
 func createKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
 	err := kms.CreateKeyRing(ctx, i.Args[0])
-	return printChange(i, err, "KEY_RING_NOT_UNIQUE_ERR", "The key ring was created.", "The key ring exists already")
+	return printChange(i, err, "KEY_RING_NOT_UNIQUE_ERR", "The key ring was created.", "The key ring already exists")
 }
 
 func deleteKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
 	err := kms.DeleteKeyRing(ctx, i.Args[0], i.Bool("force"))
 	if err == nil && i.Bool("force") {
-		return i.PrintOK(client.Result{}, "The key ring was deleted. Any deleted keys of it are now in the key ring default.",
+		return i.PrintOK(client.Result{}, "The key ring was deleted. Any deleted keys it held are now in the key ring default.",
 			"Whoever has a role for default can restore and use them, if the role allows it.")
 	}
 	return printChange(i, err, "KEY_RING_NOT_FOUND_ERR", "The key ring was deleted.", "There is no such key ring")

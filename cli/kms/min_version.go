@@ -27,7 +27,7 @@ func minVersionCommand(s command.Streams) *urfave.Command {
 		Name:      "min-version",
 		Usage:     "Switch off the older versions of a key, or of all keys",
 		ArgsUsage: "[KEY] [VERSION]",
-		Description: "VERSION is the lowest version that still works: a number from " +
+		Description: "VERSION is the minimum version, the oldest that still works: a number from " +
 			"`tumbler kms key versions`, or the word current. Older versions no longer unwrap, " +
 			"rewrap, decrypt, verify, encrypt or sign, so rewrap your data first. They keep their " +
 			"key material: a lower number switches them on again. This needs the role Manager.\n\n" +

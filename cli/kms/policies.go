@@ -116,7 +116,7 @@ func keyPolicyCommands(s command.Streams) *urfave.Command {
 				Name:      "set",
 				Usage:     "Set policies of a key",
 				ArgsUsage: "KEY",
-				Description: "A policy whose flag is missing does not change. The cluster rotates the key when its current version has the age of --rotation.\n\n" +
+				Description: "A policy whose flag is missing does not change. The cluster rotates the key when its current version reaches the age set by --rotation.\n\n" +
 					"Dual authorization can never be switched off for a key. To delete such a key, one user runs `tumbler kms key set-for-deletion`, " +
 					"and another one deletes it. Two users are two API keys, or two people who are signed in with OpenID.\n\n" +
 					"Examples:\n   tumbler kms key-policy set orders --rotation 3\n   tumbler kms key-policy set orders --dual-auth-delete on",
@@ -234,7 +234,7 @@ func instancePolicyCommands(s command.Streams) *urfave.Command {
 				Name:  "set",
 				Usage: "Set policies of the instance",
 				Description: "A policy whose flag is missing does not change. New keys inherit --rotation and --dual-auth-delete; existing keys keep their policies.\n\n" +
-					"--allowed-ip and --allowed-network hold for every call with an API key, and for the web pages. A value that would shut out this machine is rejected.\n\n" +
+					"--allowed-ip and --allowed-network apply to every call with an API key, and to the web pages. A value that would shut out this machine is rejected.\n\n" +
 					"Examples:\n   tumbler kms instance-policy set --rotation 6 --metrics on\n" +
 					"   tumbler kms instance-policy set --allowed-ip 10.1.0.0/16,192.0.2.7\n" +
 					"   tumbler kms instance-policy set --enforce-token on",

@@ -35,7 +35,7 @@ func blobsCommand(s command.Streams) *urfave.Command {
 		Usage:     "Turn the GREP11 blobs of another service into blobs of this cluster",
 		ArgsUsage: "FILE",
 		Description: "This writes a new blob for each extractable key and each public key, with the same uses, and lists the rest. " +
-			"Keys travel wrapped, and each is proved before it is written. The old blobs go on working in the old service. " +
+			"Keys travel wrapped, and each is proved before it is written. The old blobs keep working in the old service. " +
 			"You can stop the command and run it again: it adds to its file. You need the role Writer in the hosted service, and KeyOperator here.\n\n" +
 			"FILE, or standard input for -, has one key on each line, and at most 100,000. " +
 			"blob is a key of version 1 in base64, and key_blob a KeyBlob message of version 2:\n" +

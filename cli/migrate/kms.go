@@ -76,7 +76,7 @@ func migrateKMS(ctx context.Context, i *command.Invocation) (err error) {
 		err = m.copyPolicies(ctx, own)
 	}
 	if err != nil {
-		return fmt.Errorf("%w. To go on, run the command again", err)
+		return fmt.Errorf("%w. To continue, run the command again", err)
 	}
 	return m.result.Print(i, &m.result, m.result.lines(i)...)
 }
@@ -284,7 +284,7 @@ func (r *kmsResult) lines(i *command.Invocation) []string {
 		}
 	}
 	add(len(r.KeyRings) > 0, "%s the key rings: %s.", made, strings.Join(r.KeyRings, ", "))
-	add(len(r.SharedKeyRings) > 0 && r.Changed > 0, "Key rings that were here already, whose roles hold for the copied keys too: %s.", someOf(r.SharedKeyRings))
+	add(len(r.SharedKeyRings) > 0 && r.Changed > 0, "Key rings that were here already, whose roles apply to the copied keys too: %s.", someOf(r.SharedKeyRings))
 	add(len(r.Policies) > 0, "%s the policies of the instance: %s.", made, strings.Join(r.Policies, ", "))
 	for _, name := range slices.Sorted(maps.Keys(r.PoliciesLeft)) {
 		add(true, "Policy of the instance not copied (%s): %s.", name, r.PoliciesLeft[name])

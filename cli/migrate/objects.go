@@ -126,7 +126,7 @@ func moveAll(ctx context.Context, i *command.Invocation, m *keymove.Mover, all [
 	defer m.Close()
 	i.Infof("%s %s.", map[bool]string{false: "Copying", true: "Checking"}[m.DryRun], command.Plural(len(all), "object"))
 	if err := r.Run(ctx, i, keymove.AtOnce, jobs); err != nil {
-		return nil, fmt.Errorf("%w. To go on, run the command again", err)
+		return nil, fmt.Errorf("%w. To continue, run the command again", err)
 	}
 	return r, nil
 }

@@ -100,7 +100,7 @@ func migrateOrchestrator(ctx context.Context, i *command.Invocation) (err error)
 		err = m.switchDualControlOn(ctx)
 	}
 	if err != nil {
-		return fmt.Errorf("%w. To go on, run the command again", err)
+		return fmt.Errorf("%w. To continue, run the command again", err)
 	}
 	return m.result.print(i, m.assets)
 }

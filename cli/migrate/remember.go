@@ -139,7 +139,7 @@ func remember(ctx context.Context, i *command.Invocation) error {
 	}
 	r := bulk.Result{Noun: "ciphertext"}
 	if err := r.Run(ctx, i, keysAtOnce, jobs); err != nil {
-		return fmt.Errorf("%w. To go on, run the command again", err)
+		return fmt.Errorf("%w. To continue, run the command again", err)
 	}
 	r.Unchanged, r.Failed = sender.known, len(r.Left)
 	r.Changed -= r.Unchanged

@@ -88,7 +88,7 @@ func migrateVault(ctx context.Context, i *command.Invocation) (err error) {
 		jobs[n] = bulk.Job{Name: name, Do: func(ctx context.Context) error { return m.moveKey(ctx, name) }}
 	}
 	if err := m.result.Run(ctx, i, keysAtOnce, jobs); err != nil {
-		return fmt.Errorf("%w. This run has made %s exportable in Vault. To go on, run it again", err, command.Plural(len(m.result.MadeExportable), "key"))
+		return fmt.Errorf("%w. This run has made %s exportable in Vault. To continue, run it again", err, command.Plural(len(m.result.MadeExportable), "key"))
 	}
 	return m.result.print(i)
 }

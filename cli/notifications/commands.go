@@ -28,7 +28,7 @@ func Command(s command.Streams) *urfave.Command {
 		Subcommands: []*urfave.Command{
 			{
 				Name:        "list",
-				Usage:       "List the notifications that nobody has dismissed, the oldest first",
+				Usage:       "List the notifications that nobody has dismissed, oldest first",
 				Description: "Examples:\n   tumbler notifications list\n   tumbler notifications list --all --output json",
 				Flags:       command.AdminFlags(allFlag),
 				Action:      command.AdminAction(s, list),
@@ -44,7 +44,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "webhooks",
 				Usage: "Show whether other systems get the notifications, and why not",
-				Description: "Webhooks are in the configuration of the nodes. The leader sends each notification again and again until the receiver accepts it, and then the next one.\n\n" +
+				Description: "Webhooks are in the configuration of the nodes. The leader retries each notification until the receiver accepts it, and then sends the next one.\n\n" +
 					"Example:\n   tumbler notifications webhooks",
 				Flags:  command.AdminFlags(),
 				Action: command.AdminAction(s, webhooks),
@@ -52,10 +52,10 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "dismiss",
 				Usage: "Mark notifications as read, for everybody",
-				Description: "Lists no longer show them, except with --all. Webhooks get them nevertheless.\n\n" +
+				Description: "Lists no longer show them, except with --all. Webhooks still receive them.\n\n" +
 					"Examples:\n   tumbler notifications dismiss 12 14\n   tumbler notifications dismiss --all",
 				ArgsUsage: "[NUMBER...]",
-				Flags:     command.AdminFlags(command.BoolFlag("all", "dismiss all notifications that there are now")),
+				Flags:     command.AdminFlags(command.BoolFlag("all", "dismiss all current notifications")),
 				Action:    command.Action(s, dismiss),
 			},
 		},
@@ -195,5 +195,5 @@ func dismiss(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	return i.PrintChange(done, "The notifications were dismissed.", "The notifications were dismissed already")
+	return i.PrintChange(done, "The notifications were dismissed.", "The notifications were already dismissed")
 }

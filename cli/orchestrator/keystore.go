@@ -223,7 +223,7 @@ func deleteKeystore(c *call) error {
 	if answer, ok := errors.AsType[*client.KMSError](err); ok && answer.Status == http.StatusNotFound {
 		return c.PrintOK(map[string]bool{"closing": false}, "The keystore was deleted.")
 	}
-	defer c.warnf("the change has not reached all keys of the keystore yet. The cluster goes on, and `tumbler keystore list` shows the keystore until it is done. " +
+	defer c.warnf("the change has not reached all keys of the keystore yet. The cluster continues, and `tumbler keystore list` shows the keystore until it is done. " +
 		"If the keystore no longer answers, give --mode disconnect.")
 	return c.PrintOK(map[string]bool{"closing": true}, "The keystore is being deleted.")
 }

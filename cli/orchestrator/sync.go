@@ -39,7 +39,7 @@ func sync(c *call) error {
 	}
 	for _, held := range k.Copies {
 		if held.Pending { // so its status is from before the sync
-			return fmt.Errorf("%w: the keystore %q has not answered yet. The cluster goes on: see `tumbler key show KEY`", command.ErrIncomplete, held.Keystore.Name)
+			return fmt.Errorf("%w: the keystore %q has not answered yet. The cluster continues: see `tumbler key show KEY`", command.ErrIncomplete, held.Keystore.Name)
 		}
 	}
 	return c.PrintResult(map[string]any{"status_in_keystores": k.Copies}, func(w io.Writer) {
@@ -62,7 +62,7 @@ func syncAll(c *call) error {
 	}
 	isDone, err := c.waitForSync(v, patience)
 	if c.ctx.Err() != nil {
-		return fmt.Errorf("%w: the cluster goes on with the sync. `tumbler key list --out-of-sync` shows what is left", command.ErrInterrupted)
+		return fmt.Errorf("%w: the cluster continues with the sync. `tumbler key list --out-of-sync` shows what is left", command.ErrInterrupted)
 	}
 	if err != nil {
 		return err
@@ -74,7 +74,7 @@ func syncAll(c *call) error {
 	case len(left) > 0:
 		return stillOutOfSync(left)
 	case !isDone:
-		return fmt.Errorf("%w: no key has finished for %s. `tumbler keystore status KEYSTORE` shows whether a keystore answers. The cluster goes on: "+
+		return fmt.Errorf("%w: no key has finished for %s. `tumbler keystore status KEYSTORE` shows whether a keystore answers. The cluster continues: "+
 			"`tumbler key list --out-of-sync` shows what is left. Next time, --patience lets this command wait longer", command.ErrIncomplete, patience)
 	}
 	return c.PrintOK(map[string]int{"in_sync": v.Keys}, "Everything is in sync: "+command.Plural(v.Keys, "key")+".")

@@ -375,7 +375,7 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 			command.PrintLine(w, "    sudo tumbler setup %s    # on %s", filepath.Base(v.File), v.Host)
 		}
 		if ca == nil {
-			command.PrintLine(w, "Each of these writes a request for your CA, and says how to go on.")
+			command.PrintLine(w, "Each of these writes a request for your CA, and says how to continue.")
 		}
 		for _, line := range next {
 			command.PrintLine(w, "%s", line)

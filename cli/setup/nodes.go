@@ -30,7 +30,7 @@ func NodeCommands(s command.Streams) []*urfave.Command {
 	const (
 		newNode = "The command writes an invitation, and waits until `tumbler setup` has started the new node. If you set up nodes by hand, start it with an empty data_dir. "
 		signing = "Each administrator signs once, on this workstation or with `tumbler tke order sign` on their own. Then the cluster does all steps by itself. " +
-			"A standing order goes on, with its interval, due time and end. If the command is interrupted, run it again.\n\n"
+			"A standing order continues, with its interval, due time and end. If the command is interrupted, run it again.\n\n"
 	)
 	flags := func(own ...urfave.Flag) []urfave.Flag {
 		return ceremony.OrderFlags(append(own, ceremony.FingerprintsFlag(), command.YesFlag("accept the fingerprint of the new node, and sign"),
@@ -212,7 +212,7 @@ func (n *nodeChange) sign(ctx context.Context) error {
 	if n.Bool(flagBreakIn) {
 		n.Infof("Afterwards, replace the master key: `tumbler tke auto-mk-rotate --%s`.", flagBreakIn)
 	}
-	return n.SignAndCarryOut(ctx, orders, "Do you want to go on?")
+	return n.SignAndCarryOut(ctx, orders, "Do you want to continue?")
 }
 
 // chooseSource chooses the crypto unit that gives the master keys to the new one.

@@ -157,7 +157,7 @@ func writeFiles(ctx context.Context, i *command.Invocation, m machine, path stri
 	case path == "" && !isSetUp:
 		return config, i.UsageErrorf("this machine is not set up yet, and INVITATION is missing. `tumbler setup invite HOST…` on a workstation writes one")
 	case path != "" && path != "-" && !exists(path) && isSetUp:
-		return config, fmt.Errorf("%s does not exist. This machine is set up already: `tumbler setup` without a file shows the state of its node", path)
+		return config, fmt.Errorf("%s does not exist. This machine is already set up: `tumbler setup` without a file shows the state of its node", path)
 	case isSetUp && hasSealingFlag(i) && !m.isSealedAsAsked(i):
 		return config, i.UsageErrorf("this machine is set up with another sealing, and nothing was changed: edit %s as docs/operate/sealing.md says", m.file(configFile))
 	}
@@ -241,7 +241,7 @@ func startSteps(m machine) []string {
 	case m.uid >= 0:
 		start, show = "sudo -u "+serviceUser+" "+start, "sudo "+show
 	}
-	return []string{"Start the node. It creates or joins the cluster by itself:", "    " + start,
+	return []string{"Start the node. It creates or joins the cluster automatically:", "    " + start,
 		"While it runs, this shows its progress and its fingerprint:", "    " + show}
 }
 
@@ -320,13 +320,13 @@ func waitForMembership(ctx context.Context, i *command.Invocation, config node.C
 		case status.Member || status.NeedsOrder:
 			return status, nil
 		case status.Rejected:
-			return status, fmt.Errorf("node %d is not a member: %s\nThe node keeps trying. When you have removed the cause, run this command again", config.Number, status.NotReady)
+			return status, fmt.Errorf("node %d is not a member: %s\nThe node keeps trying. When you have fixed the cause, run this command again", config.Number, status.NotReady)
 		default:
 			answered = time.Now()
 			progress.ShowState(status.NotReady)
 		}
 		if !retry.Sleep(ctx, pollInterval) {
-			return status, fmt.Errorf("%w: the node goes on by itself, and `tumbler setup` shows its progress again", command.ErrInterrupted)
+			return status, fmt.Errorf("%w: the node continues on its own, and `tumbler setup` shows its progress again", command.ErrInterrupted)
 		}
 	}
 }

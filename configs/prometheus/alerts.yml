@@ -41,7 +41,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The master key of {{ $labels.job }} no longer rotates by itself"
+          summary: "The master key of {{ $labels.job }} no longer rotates automatically"
           description: Sign a new order with `tumbler tke standing-order create`. If the end is intended, run `tumbler cluster accept standing-order`.
 
       - alert: TumblerSettingMissing
@@ -50,7 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} lacks a setting that a node had: {{ $labels.kind }}"
-          description: "`tumbler cluster status` names the node, and says how to get the setting back, or how to accept its end."
+          description: "`tumbler cluster status` names the node, and says how to get the setting back, or how to accept its removal."
 
       - alert: TumblerUnitMissing
         expr: max by (job, unit) (tumbler_unit_missing == 1 and on (job, instance) tumbler_has_leader == 1)
@@ -84,7 +84,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Webhook {{ $labels.webhook }} of {{ $labels.job }} does not get its notifications"
+          summary: "Webhook {{ $labels.webhook }} of {{ $labels.job }} is not receiving its notifications"
           description: "`tumbler notifications webhooks` says why. Repair the receiver. The cluster keeps trying."
 
   - name: tumbler-keys
@@ -128,7 +128,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The master key of {{ $labels.job }} is older than keys.max_master_key_age allows"
-          description: Rotate it (docs/operate/rotation.md). If it should have rotated by itself, look at `tumbler notifications list`.
+          description: Rotate it (docs/operate/rotation.md). If it should have rotated automatically, look at `tumbler notifications list`.
 
       - alert: TumblerRotationStalled
         expr: |
@@ -143,7 +143,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The master key rotation of {{ $labels.job }} makes no progress in the state {{ $labels.state }}"
+          summary: "The master key rotation of {{ $labels.job }} is stalled in the state {{ $labels.state }}"
           description: "`tumbler tke rotation status` shows what it waits for. Usually a node is down, or a disk is nearly full. See docs/operate/troubleshooting.md."
 
       - alert: TumblerRotationBlocked
@@ -185,7 +185,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs, but does not do its work"
+          summary: "{{ $labels.instance }} is running, but is not ready"
           description: "`tumbler cluster status` shows the reason, and so does /readyz if you ask on the node itself."
 
       - alert: TumblerNodeCannotStart
@@ -226,7 +226,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log, and rejects calls"
-          description: Check the disk, and the directory audit in data_dir. The log of the node has the reason. The node continues by itself.
+          description: Check the disk, and the directory audit in data_dir. See the node log for the reason. The node continues automatically.
 
       - alert: TumblerAuditSinkBehind
         expr: tumbler_audit_sink_lag_seconds > 300
@@ -234,7 +234,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The audit sink {{ $labels.sink }} of {{ $labels.instance }} is more than 5 minutes behind"
-          description: The log of the node has the reason. Repair the receiver. The node keeps trying, and then sends what the receiver lacks (docs/operate/audit-sinks.md).
+          description: See the node log for the reason. Repair the receiver. The node keeps trying, and then sends what the receiver lacks (docs/operate/audit-sinks.md).
 
       - alert: TumblerAuditSinkGap
         expr: increase(tumbler_audit_sink_gaps_total[1d]) > 0
@@ -249,7 +249,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
-          description: The node accepts no new keys, and rotations stop. Make space. For instance, move old files of the audit log to another machine (docs/operate/audit.md).
+          description: The node accepts no new keys, and rotations stop. Free up space. For instance, move old files of the audit log to another machine (docs/operate/audit.md).
 
       - alert: TumblerClockWrong
         expr: abs(tumbler_clock_ahead_seconds) > 5
@@ -263,7 +263,7 @@ groups:
         expr: increase(tumbler_log_dropped_lines_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops lines of its log"
+          summary: "{{ $labels.instance }} is dropping log lines"
           description: Check the program that reads the node's standard error, such as journald, and its disk. The audit log is not affected.
 
   - name: tumbler-certificates-and-backups
@@ -299,14 +299,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "New keys or other changes of {{ $labels.job }} are in no backup, or in no bucket"
-          description: A total loss would cost these keys. `tumbler cluster status` says how many they are, and which node or bucket has trouble.
+          description: A total loss would cost these keys. `tumbler cluster status` says how many there are, and which node or bucket has trouble.
 
       - alert: TumblerBackupNeedsAttention
         expr: max without (kind) (tumbler_backup_findings{kind=~"other_history|damaged"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has a backup that is damaged, or that has changes which the cluster lacks"
-          description: "`tumbler cluster status` names the backup, and says what to do. Keys may be only there."
+          description: "`tumbler cluster status` names the backup, and says what to do. Some keys may exist only there."
 
       - alert: TumblerBucketFailing
         expr: tumbler_backup_bucket_failing == 1

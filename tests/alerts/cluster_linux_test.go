@@ -259,7 +259,7 @@ func (w *watched) testRotation(t *testing.T) {
 	for _, args := range [][]string{{"notifications", "list"}, {"tke", "rotation", "status"}, {"cluster", "status"}} {
 		w.WaitFor(fmt.Sprint(args, " to name the full disk"), func() (bool, string) {
 			out, _ := w.Run(args...) // the status of a degraded cluster has an exit code
-			return strings.Contains(strings.Join(strings.Fields(out), " "), "waits for free space on the disk of node 3"), out
+			return strings.Contains(strings.Join(strings.Fields(out), " "), "waiting for free space on the disk of node 3"), out
 		})
 	}
 	w.MustRun("tke", "rotation", "pause")

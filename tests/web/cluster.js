@@ -24,7 +24,7 @@ const masterKeys = async register => [...new Set(await page.locator('.register',
 
 await step(page, 'make the first master key, and sign in for the first time', async () => {
   await page.goto(cluster.address)
-  await headline(page, 'Three commands lead to your first key')
+  await headline(page, 'Create your first key with three commands')
   const commands = page.locator('.commands code')
   const newKey = await commands.nth(1).textContent()
   await run(commands.nth(0), '--yes')
@@ -72,7 +72,7 @@ await step(page, 'watch a rotation from start to end, while a node is killed', a
   await press(page, link('Rotations'), 'Shift') // the focus must stay there
   await call('killNode3')
   await page.locator('#unit-3.down', { hasText: 'down' }).waitFor()
-  await headline(page, 'The end of the rotation waits for crypto unit 3, which is down')
+  await headline(page, 'The end of the rotation is waiting for crypto unit 3, which is down')
   await call('startNode3')
   await headline(page, healthy)
   const after = await masterKeys('Current')
@@ -85,7 +85,7 @@ await step(page, 'watch a rotation from start to end, while a node is killed', a
 
 await step(page, 'cancel a rotation', async () => {
   await runFrom('Rotate master key…', '--hold', '--detach')
-  await headline(page, 'The rotation waits for an administrator to activate the new master key')
+  await headline(page, 'The rotation is waiting for an administrator to activate the new master key')
   await press(page, link('Rotations'))
   await headline(page, 'One rotation')
   await runFrom('Cancel rotation…', '--yes')
@@ -96,7 +96,7 @@ await step(page, 'cancel a rotation', async () => {
 })
 
 await step(page, 'all nodes restart', async () => {
-  const lost = page.getByRole('alert').filter({ hasText: 'This page gets no updates' })
+  const lost = page.getByRole('alert').filter({ hasText: 'This page is not updating' })
   const seen = lost.waitFor()
   await call('damageKey', key)
   await seen

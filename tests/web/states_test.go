@@ -196,7 +196,7 @@ var states = []state{
 	})},
 	{Name: "overview, disk nearly full", path: "/ui/", change: rotating(client.StateRewrapping, func(r *client.RotationStatus) {
 		r.Stall = &client.Stall{Cause: client.StallDisk, Units: []uint32{3}, WaitsFor: "free space on the disk of node 3",
-			Advice: "Make space in `data_dir`, and the rotation continues by itself"}
+			Advice: "Free up space in `data_dir`, and the rotation continues automatically"}
 	})},
 	{Name: "overview, approval", path: "/ui/", change: rotating(client.StateRewrapped, func(r *client.RotationStatus) {
 		r.Hold = true
@@ -227,7 +227,7 @@ var states = []state{
 		u := &p.overview.Units[2]
 		u.Alive, u.Ready, u.Fenced, p.overview.Cluster.Alive = false, false, true, 4
 		u.StartCommand = "sudo systemctl start tumbler"
-		p.overview.Warnings = []string{"node 4 has no new backup: its last good one is from " + before(3*day).Format(time.RFC3339)}
+		p.overview.Warnings = []string{"node 4 has no new backup: its last good one was made at " + before(3*day).Format(time.RFC3339)}
 		for n := range uint64(8) {
 			p.overview.Notifications = append(p.overview.Notifications, client.Notification{Number: 8 - n, At: before(6 * day), Text: "Rewrapping started"})
 		}
@@ -243,7 +243,7 @@ var states = []state{
 		for i := range p.overview.Units {
 			p.overview.Units[i].Leader, p.overview.Units[i].Alive = false, i < 2
 		}
-		p.overview.Warnings = []string{"This node has not heard from a leader for 12 s, so this page may be old"}
+		p.overview.Warnings = []string{"This node has not heard from a leader for 12 s, so this page may be out of date"}
 	}},
 	{Name: "overview, empty", path: "/ui/", Anonymous: true, change: func(p *picture) {
 		p.overview.Cluster.Initialized, p.overview.Rotation, p.overview.History, p.overview.Notifications, p.overview.Keys = false, nil, nil, nil, 0

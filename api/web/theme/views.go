@@ -207,7 +207,7 @@ func percentOf(part, total uint64) float64 {
 type Progress struct {
 	Pattern string // verification pattern of the new master key
 	Classes []Class
-	Detail  string // keys a second, time left and partitions
+	Detail  string // keys per second, time left and partitions
 }
 
 // Class is the progress of one key class.
@@ -235,7 +235,7 @@ func RewrapProgress(r client.RotationStatus) Progress {
 	if r.Stall != nil {
 		details = append(details, "Waits for "+r.Stall.WaitsFor)
 	} else if r.Keys.KeysPerSecond >= 1 && r.State == client.StateRewrapping {
-		details = append(details, Count(uint64(r.Keys.KeysPerSecond))+" keys a second")
+		details = append(details, Count(uint64(r.Keys.KeysPerSecond))+" keys per second")
 	}
 	if left := TimeLeft(r); left > 0 {
 		details = append(details, "about "+Estimate(left)+" left")

@@ -54,7 +54,7 @@ func findAddresses(ctx context.Context, i *command.Invocation) (addresses, warni
 	if len(addresses) == 0 {
 		return nil, nil, cmp.Or(ctx.Err(), fmt.Errorf("found no node that serves KMIP, and changed nothing:\n  %s\n"+
 			"Add `kmip: 5696` below `listen:` in the configuration of each operational node, and restart them one after the other. "+
-			"For a development cluster, run `tumbler dev up --kmip`. To go on without asking the nodes, give --kmip-address", strings.Join(warnings, "\n  ")))
+			"For a development cluster, run `tumbler dev up --kmip`. To continue without asking the nodes, give --kmip-address", strings.Join(warnings, "\n  ")))
 	}
 	return addresses, warnings, nil
 }

@@ -47,7 +47,7 @@ func objectCommands(s command.Streams) *urfave.Command {
 			},
 			{
 				Name:        "list",
-				Usage:       "List the objects of an adapter, the newest first",
+				Usage:       "List the objects of an adapter, newest first",
 				Description: "Examples:\n   tumbler kmip object list --adapter orders-db\n   tumbler kmip object list --adapter orders-db --destroyed",
 				Flags: adapterFlags(append(paging.Flags("objects"),
 					command.BoolFlag("destroyed", "list the destroyed objects instead, in the order of their destruction"),

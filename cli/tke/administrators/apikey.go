@@ -21,7 +21,7 @@ func APIKeyCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "apikey-add",
 		Usage: "Create an API key with the role Manager, if all others are lost",
-		Description: "As many administrators sign as the signature threshold says. The secret is created on this workstation, and only its hash leaves it.\n" +
+		Description: "The signature threshold sets how many administrators must sign. The secret is created on this workstation, and only its hash leaves it.\n" +
 			"A Manager can use and delete every key, and create API keys (`tumbler kms apikey create`). Delete the API keys whose secrets are lost.\n\n" +
 			"Example:\n   tumbler tke apikey-add --name emergency --secret-out manager.key",
 		Flags:  ceremony.OrderFlags(command.StringFlag("name", "`NAME`, 2 to 90 characters"), command.StringFlag("secret-out", "write the secret to a new `FILE` (mode 0600)")),

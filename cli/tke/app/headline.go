@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	switchHeadline = "The crypto units switch to the new master key"
-	goesOnText     = "The cluster goes on by itself. You can close this page."
+	switchHeadline = "The crypto units are switching to the new master key"
+	continuesText  = "The cluster continues on its own. You can close this page."
 )
 
 // headline says what comes next, and then what that means.
@@ -20,7 +20,7 @@ func (a *app) headline(next *turn) (headline, text string) {
 	s := &a.situation
 	switch {
 	case s.problem != nil:
-		return "The cluster cannot be read now", "Nothing can be loaded, committed or rotated until it answers. A rotation goes on without this page."
+		return "The cluster cannot be read now", "Nothing can be loaded, committed or rotated until it answers. A rotation continues without this page."
 	case s.administrators == nil:
 		return "The crypto units have no administrators yet", "Name the administrators first. They sign every change of the master key."
 	case len(s.unknown) > 0:
@@ -38,9 +38,9 @@ func (a *app) headline(next *turn) (headline, text string) {
 	case s.state == client.StateBlocked:
 		return "The rotation is blocked: some keys cannot be decrypted", "The current master key stays in use."
 	case len(s.awaitedAndDown()) > 0:
-		return "The new master key waits for crypto " + theme.UnitNames(s.awaitedAndDown()), "Start the nodes that are down. If a machine is lost, cancel the order."
+		return "The new master key is waiting for crypto " + theme.UnitNames(s.awaitedAndDown()), "Start the nodes that are down. If a machine is lost, cancel the order."
 	case s.trouble() != nil:
-		return "The rotation waits for " + s.trouble().WaitsFor, strings.ReplaceAll(s.trouble().Advice, "`", "") + "."
+		return "The rotation is waiting for " + s.trouble().WaitsFor, strings.ReplaceAll(s.trouble().Advice, "`", "") + "."
 	case !s.usesKeyParts():
 		return "Another change of the master key is in progress", "It needs no key parts from here."
 	case !s.allLoaded():
@@ -53,7 +53,7 @@ func (a *app) headline(next *turn) (headline, text string) {
 	return a.progressHeadline()
 }
 
-// trouble returns why the order stands still, unless it waits for a step on this page.
+// trouble returns why the order is stalled, unless it waits for a step on this page.
 func (s *situation) trouble() *client.Stall {
 	if r := s.overview.Rotation; r != nil && r.Stall != nil {
 		switch r.Stall.Cause {
@@ -75,7 +75,7 @@ func (a *app) startHeadline(next *turn) (headline, text string) {
 	case a.session.request != nil:
 		return a.requestHeadline(next, "the order for a new master key")
 	case a.session.loaded != nil && last != nil && !client.Finished(last.State): // the overview was read a moment before the order ended
-		return switchHeadline, goesOnText
+		return switchHeadline, continuesText
 	case a.session.loaded != nil && last != nil: // noteParts has kept it, so this is the rotation that people here have followed
 		outcome := "Programs can create keys now."
 		if last.Keys.Total > 0 {
@@ -122,7 +122,7 @@ func (a *app) loadHeadline(next *turn) (headline, text string) {
 		text = fmt.Sprintf("%s %s in %s. They make the new master key when they have %s.", theme.Sentence(theme.List(there)), verb, a.allUnits(), theme.All(uint64(parts), "part"))
 	}
 	if missing == 0 {
-		return "The crypto units combine the key parts", "Each of them must confirm the new master key."
+		return "The crypto units are combining the key parts", "Each of them must confirm the new master key."
 	}
 	if next == nil {
 		return fmt.Sprintf("Part %d of %d is missing", missing, parts), text
@@ -164,7 +164,7 @@ func (a *app) rotateHeadline() (headline, text string) {
 }
 
 func (a *app) progressHeadline() (headline, text string) {
-	headline, text = "The master key is being rotated", goesOnText
+	headline, text = "The master key is being rotated", continuesText
 	switch s := &a.situation; {
 	case s.state == client.StateActivating || s.active.Order().Kind == order.Init:
 		headline = switchHeadline

@@ -12,7 +12,7 @@ import (
 func TestHeadlineAfterAnOrder(t *testing.T) {
 	digest := order.Digest{1}
 	for state, want := range map[string]string{
-		client.StateActivating: "The crypto units switch to the new master key", client.StateComplete: "All three crypto units have the new master key",
+		client.StateActivating: "The crypto units are switching to the new master key", client.StateComplete: "All three crypto units have the new master key",
 		client.StateCancelling: "Load a new master key", client.StateCancelled: "Load a new master key",
 	} {
 		a := &app{session: session{loaded: map[uint32]loadedPart{1: {custodian: "Alice"}}, loadedFor: digest}}

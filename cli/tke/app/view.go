@@ -118,7 +118,7 @@ func (a *app) view() view {
 		}
 	}
 	if p.running {
-		v.Why = "A step is running. It goes on if you close this page."
+		v.Why = "A step is running. It continues if you close this page."
 	} else {
 		for _, t := range a.cancellations() {
 			v.Cancel = append(v.Cancel, cancelForm{a.id(t), t.signers[0].Name, t.secrets()})
@@ -260,7 +260,7 @@ func (a *app) commands() *theme.Commands {
 	case len(s.keys) == 0:
 		return &theme.Commands{Where: "Run this on this workstation", Items: []theme.Command{{Heading: "Create a signature key", Text: "Then the other administrators add its owner.", Command: "tumbler tke sigkey-add"}}}
 	case s.state == client.StateBlocked:
-		return &theme.Commands{Where: where, Items: []theme.Command{{Heading: "Go on without these keys", Text: "Tumbler excludes them and deletes nothing. A quorum signs.", Command: "tumbler tke rotation quarantine"}}}
+		return &theme.Commands{Where: where, Items: []theme.Command{{Heading: "Continue without these keys", Text: "Tumbler excludes them and deletes nothing. A quorum signs.", Command: "tumbler tke rotation quarantine"}}}
 	case a.lacksKeyPart():
 		return &theme.Commands{Where: "Run this on this workstation", Items: []theme.Command{{Heading: "Create a key part", Text: "Each custodian creates one, and writes down its verification pattern.", Command: "tumbler tke mk-add --random"}}}
 	}

@@ -23,7 +23,7 @@ func RecoverCommand(s command.Streams) *urfave.Command {
 		Name:    "auto-recover",
 		Aliases: []string{"auto-mk-recover"},
 		Usage:   "Give the master key to crypto units of the instance that do not have it",
-		Description: "As many administrators sign as the signature threshold says. A crypto unit that has the master key encrypts it for the others. If you end the command\n" +
+		Description: "The signature threshold sets how many administrators must sign. A crypto unit that has the master key encrypts it for the others. If you end the command\n" +
 			"with Ctrl-C, the recovery continues. Run it again to follow the same recovery: it then signs nothing, and fails if a flag does not match that\n" +
 			"recovery.\n\n" +
 			"Recovery units also get the retired master keys of the source, to restore old backups.\n\n" +

@@ -20,7 +20,7 @@ func RotateCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "auto-mk-rotate",
 		Usage: "Replace the master key with a new one that a recovery unit generates",
-		Description: "As many administrators sign as the signature threshold says. The cluster does the work, and this command shows it. If you end the command with\n" +
+		Description: "The signature threshold sets how many administrators must sign. The cluster does the work, and this command shows it. If you end the command with\n" +
 			"Ctrl-C, the rotation continues. Run it again to follow the same rotation: it then signs nothing, and fails if a flag does not match\n" +
 			"that rotation.\n\n" +
 			"Examples:\n   tumbler tke auto-mk-rotate\n   tumbler tke auto-mk-rotate --policy online --keynum 1,2\n" +

@@ -267,7 +267,7 @@ func (c *Ceremony) CheckNoActiveOrder() error {
 // keys are rewrapped.
 func PolicyFlag() urfave.Flag {
 	return command.StringFlag("policy", "`POLICY` while keys are rewrapped: online blocks nothing; restricted (the default) blocks creating and importing keys, "+
-		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and make their session objects again. "+
+		"and all use of keys through GREP11 and PKCS #11. Afterwards programs must rewrap their blobs, and recreate their session objects. "+
 		"With key parts nothing is blocked before cryptounit-mk-rotate")
 }
 
@@ -308,9 +308,9 @@ func (c *Ceremony) PolicyAndRetirement() (policy order.Policy, retire order.Reti
 // a break-in.
 func WarnAboutPrograms(w io.Writer, cluster client.OrderContext, policy order.Policy, retire order.RetiredKeyPolicy) {
 	if policy == order.Restricted && (cluster.HeldBlobs || cluster.PKCS11Tokens > 0) {
-		command.PrintWarning(w, "The policy restricted interrupts GREP11 and PKCS #11.")
+		command.PrintWarning(w, "The restricted policy interrupts GREP11 and PKCS #11.")
 		command.PrintWrapped(w, "", "If programs use them, their calls fail with CKR_IBM_READONLY while keys are rewrapped (with key parts: from Rotate on). Afterwards they must rewrap their blobs (RewrapKeyBlob), "+
-			"and make their session objects again. The objects of tokens work as before. With --policy online nothing is interrupted.")
+			"and recreate their session objects. The objects of tokens work as before. With --policy online nothing is interrupted.")
 	}
 	if retire == order.AfterBreakIn {
 		warnAboutBreakIn(w, cluster)

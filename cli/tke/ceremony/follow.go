@@ -130,7 +130,7 @@ func (w *watcher) next(ctx context.Context) (client.RotationStatus, error) {
 		if err == nil {
 			if !w.unreachableSince.IsZero() {
 				w.unreachableSince = time.Time{}
-				w.progress.Infof("The cluster responds again.")
+				w.progress.Infof("The cluster is responding again.")
 			}
 			w.version = &status.Version
 			return status, nil
@@ -228,7 +228,7 @@ func (d *display) show(s client.RotationStatus) {
 	}
 }
 
-// showStall says when an order begins to stand still, and when it goes on.
+// showStall says when an order stalls, and when it continues.
 func (d *display) showStall(s client.RotationStatus) {
 	hasOwnMessage := []string{client.StallPaused, client.StallBlocked, client.StallKeyParts, client.StallActivation}
 	before := d.waitsFor
@@ -238,7 +238,7 @@ func (d *display) showStall(s client.RotationStatus) {
 		d.Infof("The rotation continues.")
 	case s.Stall != nil && !slices.Contains(hasOwnMessage, s.Stall.Cause):
 		if d.waitsFor = s.Stall.WaitsFor; d.waitsFor != before {
-			d.Infof("The rotation waits for %s. %s.", d.waitsFor, s.Stall.Advice)
+			d.Infof("The rotation is waiting for %s. %s.", d.waitsFor, s.Stall.Advice)
 		}
 	}
 }

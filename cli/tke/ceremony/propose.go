@@ -135,18 +135,18 @@ func (c *Ceremony) FollowProposal(ctx context.Context, p client.Proposal) (clien
 		case p.Accepted > 0 && strings.Contains(p.Problem, proposal.NotJoined): // a new node can need long for a large key store
 			progress.ShowState("Waiting: " + p.Problem)
 		default:
-			return p, fmt.Errorf("%w: proposal %s has all its signatures, but cannot go on: %s. The leader keeps trying until %s; to stop that, run `tumbler tke order withdraw %[2]s`",
+			return p, fmt.Errorf("%w: proposal %s has all its signatures, but cannot continue: %s. The leader keeps trying until %s; to stop that, run `tumbler tke order withdraw %[2]s`",
 				command.ErrIncomplete, p.ID, p.Problem, command.FormatTime(p.Expires))
 		}
 		retry.Sleep(ctx, unitPollInterval)
 		switch now, err := c.Admin.Proposal(ctx, p.ID); {
 		case ctx.Err() != nil:
-			return p, fmt.Errorf("%w: the cluster goes on by itself, and `tumbler tke order list` shows how far it has got", command.ErrInterrupted)
+			return p, fmt.Errorf("%w: the cluster continues on its own, and `tumbler tke order list` shows its progress", command.ErrInterrupted)
 		case err == nil:
 			now.ID, now.Summary, now.Messages = p.ID, p.Summary, nil
 			p, answered = now, time.Now()
 		case !isTemporary(err) || time.Since(answered) > unitTimeout:
-			return p, fmt.Errorf("proposal %s is signed, and the cluster goes on by itself (`tumbler tke order list`), but: %w", p.ID, err)
+			return p, fmt.Errorf("proposal %s is signed, and the cluster continues on its own (`tumbler tke order list`), but: %w", p.ID, err)
 		}
 	}
 	if progress.Stop(); p.State != client.ProposalDone {
@@ -160,7 +160,7 @@ func (c *Ceremony) FollowProposal(ctx context.Context, p client.Proposal) (clien
 
 // EndedError returns the error for a proposal that has ended before it was done.
 func EndedError(p client.Proposal) error {
-	return fmt.Errorf("proposal %s (%s) %s: to go on, run the command that made it again", p.ID, p.Summary, p.Progress)
+	return fmt.Errorf("proposal %s (%s) %s: to continue, run the command that made it again", p.ID, p.Summary, p.Progress)
 }
 
 // FinishProposal follows a signed proposal, unless the command has --detach, and prints the result.
@@ -231,7 +231,7 @@ func (c *Ceremony) CheckContinuation(r *signrequest.SigningRequest) error {
 			old, err = signed.Verify(r.Administrators)
 		}
 		if err != nil || old.Instance != step.Instance || old.Incarnation != step.Incarnation || old.Schedule.String() != step.Schedule.String() || old.Schedule.Keep != step.Schedule.Keep {
-			return errors.New("no quorum has signed the standing order that is to go on, so nothing was signed: use another node (--address)")
+			return errors.New("no quorum has signed the standing order that is to continue, so nothing was signed: use another node (--address)")
 		}
 	}
 	return nil
@@ -270,7 +270,7 @@ func (c *Ceremony) WarnAboutOtherOrders(r *signrequest.SigningRequest) {
 		return
 	}
 	if s := c.Cluster.StandingOrder; s != nil && s.InForce && r.EndsStandingOrder() {
-		command.PrintWarning(c.HumanOutput(), "This ends standing order %d: the master key no longer rotates by itself.", s.Number)
+		command.PrintWarning(c.HumanOutput(), "This ends standing order %d: the master key no longer rotates automatically.", s.Number)
 		command.PrintLine(c.HumanOutput(), "Sign a new one afterwards (`tumbler tke standing-order create`).")
 	}
 	own, _ := c.findEqual(r)

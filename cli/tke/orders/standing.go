@@ -28,7 +28,7 @@ func StandingCommand(s command.Streams) *urfave.Command {
 			{
 				Name:  "create",
 				Usage: "Sign one order for all rotations until a date",
-				Description: "As many administrators sign as the signature threshold says. Afterwards no signature key is needed.\n" +
+				Description: "The signature threshold sets how many administrators must sign. Afterwards no signature key is needed.\n" +
 					"The rotations have the policy online, and the first comes after one interval. The order replaces\n" +
 					"an earlier standing order. It ends with a restore, a rotation after a break-in, or a change of\n" +
 					"administrators or crypto units.\n\n" +
@@ -162,7 +162,7 @@ func endStanding(ctx context.Context, c *ceremony.Ceremony) error {
 	if err := o.Subject.Order.UnmarshalText([]byte(s.Digest)); err != nil {
 		return fmt.Errorf("decoding the digest of standing order %d: %w", s.Number, err)
 	}
-	if err := c.Confirm("End standing order %d? The master key then no longer rotates by itself.", s.Number); err != nil {
+	if err := c.Confirm("End standing order %d? The master key then no longer rotates automatically.", s.Number); err != nil {
 		return err
 	}
 	if digest, err := c.SignAndSubmit(ctx, o); err != nil || digest == "" {
@@ -212,7 +212,7 @@ func printStanding(w io.Writer, s *client.StandingOrder) {
 			"Rotations so far", s.Rotations, "Digest", s.Digest)
 	}
 	if s == nil || !s.InForce {
-		command.PrintLine(w, "The master key does not rotate by itself. To change that, run `tumbler tke standing-order create`.")
+		command.PrintLine(w, "The master key does not rotate automatically. To change that, run `tumbler tke standing-order create`.")
 	} else if s.Problem != "" {
 		command.PrintWarning(w, "The rotation is late: %s.", s.Problem)
 	}

@@ -26,9 +26,9 @@ func Commands(s command.Streams) []*urfave.Command {
 		{
 			Name:  "cryptounit-mk-commit",
 			Usage: "Commit the new master key in every crypto unit",
-			Description: "As many administrators sign as the signature threshold says. The command first shows the verification pattern that they sign.\n" +
+			Description: "The signature threshold sets how many administrators must sign. The command first shows the verification pattern that they sign.\n" +
 				"If the master key replaces another one, all keys are then rewrapped automatically.\n" +
-				"Programs go on working: the policy restricted begins with `cryptounit-mk-rotate`.\n" +
+				"Programs keep working: the restricted policy takes effect with `cryptounit-mk-rotate`.\n" +
 				"(Until an upgrade from release 0.1.0 is finalized, it begins with this command.)\n\n" +
 				"Example:\n   tumbler tke cryptounit-mk-commit --keynum 1,2",
 			Flags:  ceremony.OrderFlags(ceremony.FingerprintsFlag(), ceremony.ConfirmFingerprintsFlag()),

@@ -21,7 +21,7 @@ const (
 	envKeyPartValue    = "TUMBLER_KEYPART_VALUE"
 	flagPartPasswords  = "part-password-file"
 	flagKeyPartValue   = "value-file"
-	partPasswordsUsage = "`FILE` with the passwords of the key parts, one on each line, in the order of --mk [$TUMBLER_KEYPART_PASSWORD, $TUMBLER_KEYPART_PASSWORD_<KEYNUM>]"
+	partPasswordsUsage = "`FILE` with the passwords of the key parts, one per line, in the order of --mk [$TUMBLER_KEYPART_PASSWORD, $TUMBLER_KEYPART_PASSWORD_<KEYNUM>]"
 
 	promptDescription     = "Enter a description for the key part:"
 	messageKeyPartCreated = "A key part was created."

@@ -33,7 +33,7 @@ func RetiredCommand(s command.Streams) *urfave.Command {
 			{
 				Name:  "destroy",
 				Usage: "Destroy a retired master key in every recovery unit",
-				Description: "As many administrators sign as the signature threshold says. Backups that need this master key cannot be restored afterwards, unless they have " +
+				Description: "The signature threshold sets how many administrators must sign. Backups that need this master key cannot be restored afterwards, unless they have " +
 					"the file of a crypto unit. Scheduled backups have that: delete the older ones too.\n" +
 					"A recovery unit that is down destroys its copy when its node is running again. Until then this command fails.\n\n" +
 					"Example:\n   tumbler tke retired-key destroy 84a639a9 --keynum 1,2 --yes",

@@ -22,7 +22,7 @@ import (
 
 // Command returns `tke rotation`.
 func Command(s command.Streams) *urfave.Command {
-	const operator = "The setting applies to the rotation in progress, also after restarts. An operator's certificate is enough: this can delay a rotation,\nand nothing else.\n\n"
+	const operator = "The setting applies to the rotation in progress, even after restarts. An operator's certificate is enough: this can delay a rotation,\nand nothing else.\n\n"
 	return &urfave.Command{
 		Name:  "rotation",
 		Usage: "Show and control master key rotations",
@@ -61,7 +61,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "quarantine",
 				Usage: "Exclude keys that no crypto unit can decrypt, so that a blocked rotation can continue",
-				Description: "As many administrators sign as the signature threshold says. Programs that use these keys get an error until the same key material is\n" +
+				Description: "The signature threshold sets how many administrators must sign. Programs that use these keys get an error until the same key material is\n" +
 					"imported again (`tumbler kms key restore --import`), or the key is purged.\n" +
 					"A key of a PKCS #11 token cannot be imported again: destroy its object. If the key that decrypts the blobs of GREP11 is excluded, those blobs are lost.\n\n" +
 					"Example:\n   tumbler tke rotation quarantine --keynum 1,2 --yes",
@@ -71,7 +71,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "history",
 				Usage: "List rotations, newest first",
-				Description: "Of the rotations under a standing order it lists 50 at a time.\n\n" +
+				Description: "Rotations under a standing order are listed 50 at a time.\n\n" +
 					"Example:\n   tumbler tke rotation history",
 				Flags:  command.AdminFlags(command.StringFlag("before", "list only orders below this `NUMBER`")),
 				Action: command.AdminAction(s, history),
@@ -112,7 +112,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:  "throttle",
 				Usage: "Limit how many keys all crypto units together rewrap in a second",
-				Description: "RATE is a number of keys per second. 0 or off removes the limit. You can set it as soon as a rotation is open, also during a pause.\n" + operator +
+				Description: "RATE is a number of keys per second. 0 or off removes the limit. You can set it as soon as a rotation is open, even during a pause.\n" + operator +
 					"Examples:\n   tumbler tke rotation throttle 5000\n   tumbler tke rotation throttle off",
 				ArgsUsage: "RATE",
 				Flags:     command.AdminFlags(),
@@ -136,13 +136,13 @@ func showRotation(w io.Writer, s client.RotationStatus) {
 	}
 	o := s.Order
 	if o == nil {
-		command.PrintLine(w, "There was no rotation yet.")
+		command.PrintLine(w, "There has been no rotation yet.")
 		return
 	}
 	command.PrintLine(w, "ORDER %d: %s", o.Number, o.Kind)
 	command.PrintFields(w, "Digest", o.Digest, "State", s.State, "Waiting for", s.WaitingFor)
 	if s.Stall != nil {
-		command.PrintFields(w, "Stands still", "it waits for "+s.Stall.WaitsFor, "What to do", s.Stall.Advice)
+		command.PrintFields(w, "Stalled", "waiting for "+s.Stall.WaitsFor, "What to do", s.Stall.Advice)
 	}
 	if s.Throttle != nil && !client.Finished(s.State) {
 		command.PrintFields(w, "Throttle", ceremony.DescribeThrottle(s.Throttle))
@@ -260,7 +260,7 @@ func watch(ctx context.Context, c *ceremony.Ceremony) error {
 		return err
 	}
 	if s.Order == nil {
-		return errors.New("there was no rotation yet: start one with `tumbler tke auto-mk-rotate`")
+		return errors.New("there has been no rotation yet: start one with `tumbler tke auto-mk-rotate`")
 	}
 	if client.Finished(s.State) {
 		return c.PrintOutcome(s)

@@ -51,7 +51,7 @@ func receipt(ctx context.Context, i *command.Invocation) error {
 			return err
 		}
 		if last.Order == nil {
-			return errors.New("there was no rotation yet, so there is no receipt")
+			return errors.New("there has been no rotation yet, so there is no receipt")
 		}
 		digest = last.Order.Digest
 	} else if len(digest) < len(order.Digest{}.String()) {

@@ -74,7 +74,7 @@ func KeyFlags() []urfave.Flag {
 }
 
 func passwordFileFlag() urfave.Flag {
-	return command.StringFlag("password-file", "`FILE` with the passwords of the signature keys, one on each line, in the order of --keynum, or without --keynum by KEYNUM "+
+	return command.StringFlag("password-file", "`FILE` with the passwords of the signature keys, one per line, in the order of --keynum, or without --keynum by KEYNUM "+
 		"[$"+EnvSigKeyPassword+", $"+EnvSigKeyPassword+"_<KEYNUM>]")
 }
 

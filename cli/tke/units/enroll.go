@@ -19,7 +19,7 @@ func EnrollCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "enroll",
 		Usage: "Add crypto units, whose nodes have joined the cluster, to the instance",
-		Description: "As many administrators sign as the signature threshold says. The crypto units get the instance's administrators from the order. They get the master\n" +
+		Description: "The signature threshold sets how many administrators must sign. The crypto units get the instance's administrators from the order. They get the master\n" +
 			"key with `tumbler tke auto-recover`. If the command was interrupted, run it again to continue.\n\n" +
 			"Example:\n   tumbler tke enroll --units 6 --fingerprints fingerprints.txt",
 		Flags: ceremony.OrderFlags(
@@ -129,7 +129,7 @@ func UnenrollCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "unenroll",
 		Usage: "Remove crypto units from the instance, and their nodes from the cluster",
-		Description: "As many administrators sign as the signature threshold says. The crypto units may be down or lost. A node that is running stops. If somebody else may\n" +
+		Description: "The signature threshold sets how many administrators must sign. The crypto units may be down or lost. A node that is running stops. If somebody else may\n" +
 			"have a removed crypto unit, replace the master key afterwards: the removed one does not get the new key.\n\n" +
 			"Example:\n   tumbler tke unenroll --units 5 --yes",
 		Flags:  ceremony.OrderFlags(command.StringFlag("units", "CRYPTO UNIT `NUM`s, separated by spaces or commas"), command.YesFlag("remove the crypto units")),

@@ -169,7 +169,7 @@ func convertCommand(s command.Streams) *urfave.Command {
 			command.StringFlag("out", "write the backup to this new `FILE`"),
 			command.StringFlag("sealing-key", "`FILE` with the key that encrypted the crypto unit's file: sealing.key_file of its node"),
 			command.StringFlag("unit-file", "`FILE` of format 0 with the crypto unit's encrypted file: unit.sealed, or a newer backup. Default: that of the first SOURCE"),
-			command.BoolFlag("allow-damaged-keys", "go on if a key cannot be decrypted. It stays damaged"),
+			command.BoolFlag("allow-damaged-keys", "continue if a key cannot be decrypted. It stays damaged"),
 		}, command.OutputFlags()),
 		Action: command.Action(s, convert),
 	}

@@ -28,7 +28,7 @@ func Gaps(v *fsm.View, members []client.Member) (gaps []Gap, err error) {
 		// A salvaged store may lack that order.
 		if by, _ := v.Order(o.EndedBy); by.Kind != order.EndStanding.String() {
 			gaps = append(gaps, Gap{StandingOrder,
-				fmt.Sprintf("standing order %d has ended, so the master key no longer rotates by itself", o.Number),
+				fmt.Sprintf("standing order %d has ended, so the master key no longer rotates automatically", o.Number),
 				"sign a new one with `tumbler tke standing-order create`", fsm.AcceptGaps{StandingOrder: o.Order}})
 		}
 	}

@@ -32,7 +32,7 @@ func (c *call) checkMinVersion(key fsm.Key, number uint32) error {
 	case key.State == Destroyed:
 		return c.keyStateError(key)
 	case number < first || number > current:
-		return ErrInvalidField.WithDetail("the lowest version of key %s must be from %d to %d, "+
+		return ErrInvalidField.WithDetail("the minimum version of key %s must be from %d to %d, "+
 			"its current version", FormatID(key.ID), first, current)
 	case c.view.Cluster().FeatureLevel < fsm.RetirementLevel:
 		return UpgradeNotFinal("versions can be switched off")

@@ -215,7 +215,7 @@ func (c call) changedSettings(key fsm.Key, ch TransitChanges) (lowest uint32, s 
 	case s.MinEncryption != 0 && s.MinEncryption < lowest && (ch.MinEncryption != nil || ch.MinDecryption != nil):
 		err = core.ErrInvalidField.WithDetail("min_encryption_version must be 0, or at least %d like min_decryption_version", lowest)
 	case lowest < s.MinAvailable || ch.MinEncryption != nil && s.MinEncryption < s.MinAvailable:
-		err = core.ErrInvalidField.WithDetail("the lowest versions must be at least %d: the others were trimmed. "+
+		err = core.ErrInvalidField.WithDetail("the minimum versions must be at least %d: the others were trimmed. "+
 			"`tumbler kms key min-version` restores those that the key still keeps", s.MinAvailable)
 	}
 	return lowest, s, err
