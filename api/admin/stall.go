@@ -121,7 +121,7 @@ func describeStall(s fsm.Stall) *client.Stall {
 }
 
 // stallText returns what follows the name of an order in a notification or a warning.
-func stallText(s *client.Stall) string { return " waits for " + s.WaitsFor + ". " + s.Advice }
+func stallText(s *client.Stall) string { return " is waiting for " + s.WaitsFor + ". " + s.Advice }
 
 // stallWatch remembers what this node has seen of the open order. The state has no time of the last
 // progress.

@@ -77,7 +77,7 @@ func TestEachStallIsShownAndNotifiedOnce(t *testing.T) {
 	w.AdvanceTo(fsm.StateRewrapping)
 	after(20, "", "") // the others do the work of unit 5
 	w.memberList[1].DiskLow = true
-	after(55, client.StallDisk, "waits for free space on the disk of node 2")
+	after(55, client.StallDisk, "is waiting for free space on the disk of node 2")
 	w.memberList[1].DiskLow = false
 	pause(true)
 	after(55, client.StallPaused, "dora, who paused it")

@@ -233,7 +233,7 @@ func RewrapProgress(r client.RotationStatus) Progress {
 	}
 	var details []string
 	if r.Stall != nil {
-		details = append(details, "Waits for "+r.Stall.WaitsFor)
+		details = append(details, "Waiting for "+r.Stall.WaitsFor)
 	} else if r.Keys.KeysPerSecond >= 1 && r.State == client.StateRewrapping {
 		details = append(details, Count(uint64(r.Keys.KeysPerSecond))+" keys per second")
 	}

@@ -23,7 +23,7 @@ import (
 func StandingCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:  "standing-order",
-		Usage: "Let the master key rotate by itself",
+		Usage: "Let the master key rotate automatically",
 		Subcommands: []*urfave.Command{
 			{
 				Name:  "create",
@@ -136,7 +136,7 @@ func createStanding(ctx context.Context, c *ceremony.Ceremony) error {
 		command.PrintFields(c.HumanOutput(), "Replaces", fmt.Sprintf("standing order %d", previous.Number))
 	}
 	c.WarnAboutLostKeys(ctx, &o)
-	if err := c.Confirm("Let the master key rotate by itself?"); err != nil {
+	if err := c.Confirm("Let the master key rotate automatically?"); err != nil {
 		return err
 	}
 	digest, err := c.SignAndSubmit(ctx, o)
