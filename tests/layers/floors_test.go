@@ -17,7 +17,8 @@ var floors = []struct {
 	{"", []string{"cryptounit/order", "api/client"}},
 	{"format", nil},
 	{"remote", []string{"fsm", "cryptounit"}},
-	{"service", []string{"cluster", "reconcile", "rewrap"}},
+	{"service", nil},
+	{"api", []string{"cluster", "reconcile", "rewrap"}},
 	{"operation", []string{"node", "cli/command"}},
 	{"command", nil},
 }
