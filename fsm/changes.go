@@ -182,7 +182,7 @@ func isBookkeeping(command Command) bool {
 	case *Group, *PutBatch, *CountEncryptions, *CountBridgeFailures, *NoteAPIKeyUses, *AdvanceWebhook, *DigestState, *SetUnitDown, *ReportStall, *RegisterUnit, *NoteSetting:
 		return true
 	case *ChangeVaults:
-		return len(c.Put) == 1 && c.Put[0].Kind == KindLease
+		return len(c.Put) == 1 && c.Put[0].Kind.row().isBookkeeping
 	}
 	return false
 }

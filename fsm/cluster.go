@@ -2,8 +2,6 @@ package fsm
 
 import (
 	"fmt"
-
-	"tumbler/cryptounit/order"
 )
 
 // FeatureLevel is the highest feature level that this release supports. A feature level is a
@@ -131,61 +129,18 @@ func checkFeatureLevel(c Command, level uint32) error {
 
 // neededLevel returns the lowest feature level at which all members understand the command.
 func neededLevel(c Command) uint32 {
-	if submit, ok := c.(*SubmitOrder); ok {
-		if o, _, err := decodeOrder(submit.Order); err == nil && o.RetiredKey == order.AfterBreakIn {
-			return RetirementLevel
-		}
-	}
-	if hasExpiringApproval(c) {
-		return ProposalLevel
-	}
-	if hasAuthorityFields(c) {
-		return AuthorityLevel
-	}
-	if hasKMIPRecords(c) {
-		return KMIPLevel
-	}
-	if hasTransitFields(c) {
-		return TransitLevel
-	}
-	if update, ok := c.(*UpdateInstance); ok && update.Settings.Policies.Mechanisms.isSet() {
-		return MechanismLevel
+	if extended, ok := c.(extendedCommand); ok {
+		return max(typeOf(c).level, extended.levelOfContent())
 	}
 	return typeOf(c).level
 }
 
-// hasExpiringApproval reports whether a command has an approval that needs ProposalLevel.
-func hasExpiringApproval(command Command) bool {
-	var der []byte
-	switch c := command.(type) {
-	case *SubmitApproval:
-		der = c.Approval
-	case *ClearCurrent:
-		der = c.Approval
-	default:
-		return false
+// levelIf returns level if a command uses a feature, or else 0.
+func levelIf(isUsed bool, level uint32) uint32 {
+	if !isUsed {
+		return 0
 	}
-	signed, err := order.DecodeSignedApproval(der)
-	if err != nil {
-		return false
-	}
-	a, err := order.DecodeApproval(signed.Approval)
-	return err == nil && !a.NotAfter.IsZero()
-}
-
-// hasAuthorityFields reports whether a command of an earlier level needs AuthorityLevel.
-func hasAuthorityFields(command Command) bool {
-	switch c := command.(type) {
-	case *TrimKey:
-		return c.KeepUntil != 0
-	case *UpdateInstance:
-		return len(c.Settings.WrappingKeys) > 0
-	case *PutSignIn:
-		return c.Record.Issuer != nil && c.Record.Issuer.Kind != ""
-	case *AddKeyVersion:
-		return c.Replaces != 0 && c.Imported
-	}
-	return false
+	return level
 }
 
 // CheckFeatureLevel returns ErrFeatureLevel if members of the cluster may not know the command.

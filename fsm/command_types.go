@@ -11,6 +11,7 @@ import "reflect"
 //   - Add its row with the next number. commandType explains the columns, and names the methods
 //     that some values need. Write those methods beside apply.
 //   - If it brings key material, implement materialCommand.
+//   - If it has signatures, add its case to checkSignatures in package reconcile.
 //   - Add a sample with every field set to sampleCommands (commands_test.go), and run
 //     `go test ./tests/formats -update`.
 //
@@ -90,7 +91,7 @@ type commandType struct {
 	command Command
 	// level is the lowest feature level of a cluster that can use the command. A new command needs
 	// a level that no release has yet (see FeatureLevel): nodes of earlier releases would stop at
-	// it.
+	// it. A command that gets a new field or value later implements extendedCommand.
 	level uint32
 	from  proposerRule
 	check leaderChecks
@@ -139,6 +140,11 @@ const (
 
 // The optional methods of a command.
 type (
+	extendedCommand interface {
+		// levelOfContent returns the feature level that the fields and values of this very command
+		// need, or 0. It counts if it is above the level in the row.
+		levelOfContent() uint32
+	}
 	followerRejecter interface {
 		// rejectFollower returns the error for a node that proposes the command and is not the
 		// leader.

@@ -2,18 +2,27 @@
 // keeps the result in a Pebble store.
 //
 // Every node applies the same log entries (Store.ApplyBatch), and so has the same state.
-// command_types.go lists all commands. Each has a struct, and a method apply that checks the
-// command and changes the state:
+// Two tables describe it. command_types.go has a row for each command: a struct whose method apply
+// checks the command and changes the state. kinds.go has a row for each kind of record that a
+// service stores with ChangeVaults. A new service usually adds one row there, and nothing else.
 //
-//	keys.go, key_deletion.go       new keys and versions; deleting, restoring and purging keys
-//	migration.go, data_keys.go     keys of an old service, the bridge to it, and what that remembers
-//	api_keys.go                    API keys and join tokens
-//	key_records.go, key_index.go   the records of keys, and the index that finds them by name
-//	cluster.go, units.go           the cluster, and what is known of its crypto units
-//	order.go, unit_orders.go       orders that administrators have signed
-//	statement.go, rotation.go      the evidence of an order, and the steps of a rotation
-//	rewrap.go, table.go            keys that are encrypted again under a new master key
-//	notifications.go               notifications for people, and how far webhooks have got with them
+// The files form these groups. Begin with the first file that is named.
+//
+//   - The store: apply.go applies an entry in a transaction (tx.go). records_io.go has the layout
+//     in Pebble, and view.go, snapshot.go and digest.go read it.
+//   - Keys: keys.go and key_*.go, with the policies of the instance in instance.go. transit.go,
+//     migration.go and data_keys.go have what transit keys and copied keys add.
+//   - Records of services: records.go and record_changes.go serve all kinds. What is special to one
+//     service is in vaults.go, ep11.go or kmip.go. No other file names a kind.
+//   - Access: api_keys.go, bearer_tokens.go, sign_in.go and revocations.go.
+//   - The cluster: cluster.go with the feature levels, units.go and notifications.go.
+//   - Orders: order.go accepts one, statement.go collects its evidence, and rotation.go takes its
+//     steps. rewrap.go and table.go store the keys under the new master key.
+//   - After a cutover: retirement.go. own_keys.go replaces Tumbler's own keys, retag.go the tags,
+//     and cleanup*.go removes old secrets from the files.
+//   - Backups: changes.go makes increments, and restore.go a new cluster from a backup.
+//   - Rescues: found_keys.go finds key material elsewhere, which take_key.go and intake.go add.
+//     successor.go compares two histories, and salvage*.go mends a damaged store.
 //
 // Readers get the state at one log index with Store.View. Snapshots are hard links to the files of
 // the store.

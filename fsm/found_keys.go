@@ -20,17 +20,6 @@ type FoundKey struct {
 	blobs   map[ID][]PatternBlob // by KeyVersion.MaterialID
 }
 
-// VersionsOf returns when each version of a managed key was made, or nil if the key is destroyed.
-// The state cannot read the body.
-type VersionsOf func(*VaultRecord) []Time
-
-// foundKinds has the kinds of vault records that are key material, or that key material needs.
-var foundKinds = map[RecordKind]string{
-	KindVault: "vault", KindKeystore: "keystore", KindTemplate: "template", KindManagedKey: "managed key",
-	KindToken: "PKCS #11 token", KindObject: "PKCS #11 object", KindSubkey: "EP11 subkey",
-	KindKMIPAdapter: "KMIP adapter", KindKMIPObject: "KMIP object",
-}
-
 // KeysIn returns the key material that a command would add. It leaves out Tumbler's own keys.
 func KeysIn(command Command) (found []FoundKey) {
 	switch c := command.(type) {
@@ -83,15 +72,23 @@ func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 	}
 	var r VaultRecord
 	if err := getRecord(from, dbKey(prefixVaultRecord, f.ID[:]), &r); errors.Is(err, ErrNotFound) {
-		return f.record.Kind != KindManagedKey || versionsOf(f.record) != nil, nil
-	} else if err != nil || r.Kind != KindManagedKey {
+		return !f.record.Kind.row().hasVersions || versionsOf(f.record) != nil, nil
+	} else if err != nil || !r.Kind.row().hasVersions {
 		return false, err
 	}
-	return versionsOf(&r) != nil && !beginsWith(versionsOf(&r), versionsOf(f.record)), nil
+	return versionsOf.lacks(&r, f.record), nil
 }
 
-func beginsWith(list, first []Time) bool {
-	return len(list) >= len(first) && slices.Equal(list[:len(first)], first)
+// HasEarlier reports whether f is a later revision of a record with key material, such as a KMIP
+// object. A client may need its state or its attributes to use it. A destruction does not count,
+// since a rescue repeats no deletion. For a managed key, ask Lacks.
+func (v *View) HasEarlier(f FoundKey) bool {
+	r := f.record
+	if r == nil || !r.Kind.hasMaterial() || r.Kind.row().hasVersions || r.IsDestroyed() {
+		return false
+	}
+	own, err := v.VaultRecord(f.ID)
+	return err == nil && own.Revision < r.Revision
 }
 
 // hasVersion does not compare the id of the material, which changes after a quarantine. A key
@@ -108,7 +105,7 @@ func (k *Key) hasVersion(v KeyVersion) bool {
 // it was not created with. Data keys follow all KMS keys.
 func (v *View) EachKey(visit func(FoundKey) error) error {
 	return v.eachKey(visit, func(kind RecordKind) ([]ID, error) {
-		prefix := dbKey(prefixRecordName, []byte{byte(kind)})
+		prefix := kindPrefix(kind)
 		return v.indexedIDs(prefix, prefixEnd(prefix), -1)
 	})
 }
@@ -160,9 +157,9 @@ func (v *View) eachKey(visit func(FoundKey) error, recordsOf func(RecordKind) ([
 			return true, visit(d.found())
 		})
 	}
-	for kind := KindVault; kind <= lastKind && err == nil; kind++ {
+	for _, kind := range kindsThat(RecordKind.isRescued) {
 		var ids []ID
-		if foundKinds[kind] != "" {
+		if err == nil {
 			ids, err = recordsOf(kind)
 		}
 		for i := 0; i < len(ids) && err == nil; i++ {
@@ -180,7 +177,7 @@ func (v *View) foundRecord(id ID) (FoundKey, error) {
 	if err != nil {
 		return FoundKey{}, err
 	}
-	f := FoundKey{ID: id, Name: r.nameForPeople(), Kind: foundKinds[r.Kind], record: &r}
+	f := FoundKey{ID: id, Name: r.nameForPeople(), Kind: r.Kind.row().name, record: &r}
 	k, err := v.Key(id)
 	if errors.Is(err, ErrNotFound) {
 		return f, nil

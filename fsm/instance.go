@@ -176,6 +176,16 @@ func (c *UpdateInstance) hasOldBlobs(now *Cluster) bool {
 // foundKeys returns nothing: a rescue leaves out the key of an import token, and the wrapping key.
 func (c *UpdateInstance) foundKeys() []FoundKey { return nil }
 
+func (c *UpdateInstance) levelOfContent() uint32 {
+	s := &c.Settings
+	return max(
+		levelIf(s.Policies.Mechanisms.isSet(), MechanismLevel),
+		levelIf(len(s.Mounts) > 0 || s.WrappingKey != ID{}, TransitLevel),
+		levelIf(s.Policies.TransitExport != Policy{} || s.Policies.VaultDefaults != Policy{}, TransitLevel),
+		levelIf(len(s.WrappingKeys) > 0, AuthorityLevel),
+	)
+}
+
 func (c *UpdateInstance) apply(t *tx) error {
 	before, after := t.control.settings, c.Settings
 	if err := t.checkInstanceRevision(after.Revision - 1); err != nil {

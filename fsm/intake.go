@@ -48,7 +48,7 @@ func (f *Find) FoundKey() FoundKey {
 	case f.DataKey != nil:
 		return f.DataKey.found()
 	case f.Record != nil:
-		out.Kind, out.Name = foundKinds[f.Record.Kind], f.Record.nameForPeople()
+		out.Kind, out.Name = f.Record.Kind.row().name, f.Record.nameForPeople()
 	case f.Key != nil:
 		out.Kind, out.Name = "key", f.Key.Metadata.Name
 	}
@@ -69,14 +69,14 @@ func (f *Find) IsValid() bool {
 	case f.Version != nil:
 		return k == nil && r == nil
 	case r == nil:
-	case r.ID != f.ID || r.Revision == 0 || foundKinds[r.Kind] == "" || len(r.Body) > MaxVaultRecordSize || !r.hasValidKMIPFields():
+	case r.ID != f.ID || r.Revision == 0 || !r.Kind.isRescued() || len(r.Body) > MaxVaultRecordSize || !r.hasValidFields():
 		return false
 	case k == nil:
-		return r.Kind.keyClass() != ClassSystem
+		return !r.Kind.needsKey()
 	case len(k.Metadata.Aliases) > 0 || k.CopiedFrom != ID{}: // no tag covers the key of a record
 		return false
 	default:
-		class = r.Kind.keyClass()
+		class = r.Kind.row().key.class()
 	}
 	return k != nil && k.ID == f.ID && k.Class == class && k.Revision != 0 && !k.Purged && len(k.Versions) > 0 && k.State <= KeyDestroyed
 }
@@ -116,6 +116,13 @@ type TakeKey struct {
 
 func (c *TakeKey) proposedAt() Time  { return c.At }
 func (c *TakeKey) changedKeys() []ID { return []ID{c.Find.ID} }
+
+func (c *TakeKey) levelOfContent() uint32 {
+	if c.Find.Record == nil {
+		return 0
+	}
+	return c.Find.Record.Kind.row().level
+}
 
 func (c *TakeKey) hasOldBlobs(now *Cluster) bool {
 	return slices.ContainsFunc(c.Find.Material, func(m Material) bool { return m.isOld(now) })
@@ -183,10 +190,10 @@ func (c *TakeKey) checkRecord(t *tx, r *VaultRecord) error {
 	own, err := t.vaultRecord(RecordRevision{r.ID, c.ExpectedRevision})
 	switch {
 	case err != nil:
-	case own.Revision != 0 && (own.Kind != KindManagedKey || r.Kind != KindManagedKey || own.Vault != r.Vault):
+	case own.Revision != 0 && (own.Kind != r.Kind || !r.Kind.row().hasVersions || own.Vault != r.Vault):
 		return ErrInvalid.with("another record has its id")
-	case r.Kind == KindObject:
-		_, err = t.vaultRecord(RecordRevision{r.Vault, c.TokenRevision})
+	case r.Kind.row().checkIntake != nil:
+		return r.Kind.row().checkIntake(t, c)
 	}
 	return err
 }

@@ -56,6 +56,10 @@ func (c *UpdateKey) proposedAt() Time { return c.At }
 
 func (c *UpdateKey) changedKeys() []ID { return []ID{c.Key} }
 
+func (c *UpdateKey) levelOfContent() uint32 {
+	return levelIf(c.Transit != nil, TransitLevel)
+}
+
 func (c *UpdateKey) apply(t *tx) error {
 	if c.MinVersion != 0 && t.control.cluster.FeatureLevel < RetirementLevel {
 		return ErrFeatureLevel.with("a lowest version needs level %d", RetirementLevel)

@@ -100,6 +100,10 @@ func (c *CreateKey) foundKeys() (found []FoundKey) {
 	return found
 }
 
+func (c *CreateKey) levelOfContent() uint32 {
+	return levelIf(c.Metadata.Transit != TransitSettings{}, TransitLevel)
+}
+
 func (c *CreateKey) apply(t *tx) error {
 	k, err := c.check(t)
 	if err != nil {
@@ -234,6 +238,10 @@ func (c *AddKeyVersion) foundKeys() (found []FoundKey) {
 		found = append(found, FoundKey{ID: c.Key, Kind: "version", version: &version, blobs: c.Material.byID()})
 	}
 	return found
+}
+
+func (c *AddKeyVersion) levelOfContent() uint32 {
+	return levelIf(c.Replaces != 0 && c.Imported, AuthorityLevel)
 }
 
 func (c *AddKeyVersion) apply(t *tx) error {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 )
@@ -21,36 +20,20 @@ type Term [16]byte
 // MaxTerms is the maximum length of VaultRecord.Terms.
 const MaxTerms = 200
 
-func hasKMIPRecords(c Command) bool {
-	change, ok := c.(*ChangeVaults)
-	return ok && slices.ContainsFunc(change.Put, func(r VaultRecord) bool { return r.Kind >= KindKMIPAdapter })
+func isValidAdapter(r *VaultRecord) bool {
+	return r.RootKey != ID{} && r.RootVersion == ID{} && len(r.Terms) == 0
 }
 
-func (r *VaultRecord) hasValidKMIPFields() bool {
-	if r.Kind != KindKMIPObject {
-		return len(r.Terms) == 0 && r.RootVersion == ID{} && (r.RootKey != ID{}) == (r.Kind == KindKMIPAdapter)
-	}
-	return r.RootKey != ID{} && len(r.Terms) <= MaxTerms && strings.HasSuffix(r.Name, r.ID.String())
-}
+func isValidKMIPObject(r *VaultRecord) bool { return r.RootKey != ID{} && len(r.Terms) <= MaxTerms }
 
-func (r *VaultRecord) isDestroyedObject() bool { return r.Kind == KindKMIPObject && len(r.Terms) == 0 }
+func hasNoTerms(r *VaultRecord) bool { return len(r.Terms) == 0 }
 
-func (r *VaultRecord) nameForPeople() string {
-	if r.Kind == KindKMIPObject { // its name only sorts
-		return ""
+// countNewKMIPObject counts only the creation, since the value of an object never changes.
+func countNewKMIPObject(_ *tx, c recordChange) int {
+	if c.before.Revision != 0 {
+		return 0
 	}
-	return r.Name
-}
-
-// HasEarlier reports whether f is a later revision of a KMIP object in the state. A client may need
-// its state or its attributes to use it. A Destroy does not count, since a rescue repeats no
-// deletion.
-func (v *View) HasEarlier(f FoundKey) bool {
-	if f.record == nil || f.record.Kind != KindKMIPObject || f.record.isDestroyedObject() {
-		return false
-	}
-	own, err := v.VaultRecord(f.ID)
-	return err == nil && own.Revision < f.record.Revision
+	return 1
 }
 
 // anyVersion stands for the version in an adapter's entry among the users of its root key. It sorts
@@ -121,15 +104,6 @@ func (v *View) ObjectsBelow(rootKey ID, number uint32, f func(ID) (bool, error))
 	return scanRange(v.snap.get(), lower, upper, func(_, id []byte) (bool, error) { return f(idAtEnd(id)) })
 }
 
-// RecordsFrom calls f for each record of one kind in a vault whose name is not lower than first, in
-// the order of their names, until f returns false or an error.
-func (v *View) RecordsFrom(kind RecordKind, vault ID, first string, f func(name string, id ID) (bool, error)) error {
-	prefix := namePrefix(kind, vault)
-	return scanRange(v.snap.get(), slices.Concat(prefix, []byte(first)), prefixEnd(prefix), func(key, value []byte) (bool, error) {
-		return f(string(key[len(prefix):]), idAtEnd(value))
-	})
-}
-
 // RecordsWithTerms calls f with the id of each record in a vault that has all terms, in the order
 // of their names, until f returns false or an error. There must be at least one term.
 //
@@ -167,10 +141,21 @@ type ObjectCounts struct {
 }
 
 func (c *ObjectCounts) of(r *VaultRecord) *uint64 {
-	if r.isDestroyedObject() {
+	if r.IsDestroyed() {
 		return &c.Destroyed
 	}
 	return &c.Live
+}
+
+// countsByAdapter counts the objects of all adapters.
+type countsByAdapter map[ID]ObjectCounts
+
+// add counts a record, if it is a KMIP object.
+func (all countsByAdapter) add(r *VaultRecord) {
+	if counts := all[r.Vault]; r.Kind == KindKMIPObject {
+		*counts.of(r)++
+		all[r.Vault] = counts
+	}
 }
 
 // ObjectCounts returns the counts of an adapter.

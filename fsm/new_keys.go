@@ -75,17 +75,26 @@ func (l *newKeyLedger) after(index uint64) NewKeys {
 	return keys
 }
 
+// recordChange is the change of one vault record. For a new record, before is empty.
+type recordChange struct {
+	before, after *VaultRecord
+	hasNewBlob    bool
+}
+
 // countKeysInRecord counts the key material that a change of a vault record adds without a blob.
-func (t *tx) countKeysInRecord(before, after *VaultRecord, hasNewBlob bool) {
-	if after.Kind == KindObject && !hasNewBlob { // for instance a data object, whose value can change
-		t.keysInRecords++
+func (t *tx) countKeysInRecord(c recordChange) {
+	if count := c.after.Kind.row().newKeys; count != nil {
+		t.keysInRecords += uint64(count(t, c))
+	} else if c.after.Kind.hasMaterial() {
+		t.keysInRecords += uint64(countEachChange(t, c))
 	}
-	if after.Kind == KindKMIPObject && before.Revision == 0 {
-		t.keysInRecords++
+}
+
+func countEachChange(_ *tx, c recordChange) int {
+	if c.hasNewBlob { // noteNewKeys counts that
+		return 0
 	}
-	if versions := t.store.config.ManagedKeyVersions; after.Kind == KindManagedKey && versions != nil {
-		t.keysInRecords += uint64(max(0, versions(after.Body)-versions(before.Body)))
-	}
+	return 1
 }
 
 // noteNewKeys adds the key material of an accepted command to the ledger. s.control must still be

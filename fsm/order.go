@@ -24,6 +24,11 @@ type SubmitOrder struct {
 
 func (c *SubmitOrder) proposedAt() Time { return c.At }
 
+func (c *SubmitOrder) levelOfContent() uint32 {
+	o, _, err := decodeOrder(c.Order)
+	return levelIf(err == nil && o.RetiredKey == order.AfterBreakIn, RetirementLevel)
+}
+
 func (c *SubmitOrder) apply(t *tx) error {
 	o, digest, err := decodeOrder(c.Order)
 	if err != nil {

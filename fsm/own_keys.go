@@ -73,7 +73,7 @@ func (t *tx) ownKey(id ID) (Key, error) {
 	}
 	var owner VaultRecord
 	err = getRecord(t.from, dbKey(prefixVaultRecord, id[:]), &owner)
-	if errors.Is(err, ErrNotFound) || err == nil && owner.Kind != KindVault {
+	if errors.Is(err, ErrNotFound) || err == nil && !owner.Kind.ownsKEK() {
 		err = ErrInvalid.with("key %s is not one of Tumbler's own keys", id)
 	}
 	return k, err
@@ -175,17 +175,21 @@ func (v *View) RecordsUnderOldVersions(k *Key) (ids []ID, err error) {
 	return ids, err
 }
 
-// sealedKinds are the kinds of records that can have values under the KEK of their vault.
-var sealedKinds = []RecordKind{KindKeystore, KindManagedKey, KindApproval}
-
-// scanKeyUsers calls f for each vault record whose KeyVersion is a version of this key. It reads
-// only the index of names, since a vault can be too large to decode in one log entry.
+// scanKeyUsers calls f for each vault record whose KeyVersion is a version of this key. It decodes
+// only the key's owner, and finds the others in the index of names: a vault can be too large to
+// decode in one log entry.
 func scanKeyUsers(from reader, key ID, f func(record ID, version uint32)) (err error) {
-	kinds, vault := sealedKinds, key
-	if key == recordKeyID {
-		kinds, vault = []RecordKind{KindToken}, ID{}
+	var owner VaultRecord
+	if err := getRecord(from, dbKey(prefixVaultRecord, key[:]), &owner); err != nil && !errors.Is(err, ErrNotFound) {
+		return err
+	} else if owner.Kind.sealsItself() {
+		f(key, max(1, owner.KeyVersion))
 	}
-	for _, kind := range kinds {
+	usesKey, vault := RecordKind.isSealedByParent, key
+	if key == recordKeyID {
+		usesKey, vault = RecordKind.needsRecordKey, ID{}
+	}
+	for _, kind := range kindsThat(usesKey) {
 		err = errors.Join(err, scanPrefix(from, namePrefix(kind, vault), func(_, value []byte) (bool, error) {
 			version := uint32(1)
 			if len(value) > len(ID{}) {
@@ -215,15 +219,20 @@ func (t *tx) checkKeyVersion(r *VaultRecord) error {
 		return t.checkRootKey(r)
 	case r.KeyVersion == 0 && t.control.retirement.Cutover.Index == 0: // no key was replaced so far
 		return nil
-	case r.Kind == KindToken:
+	case r.Kind.needsRecordKey():
 		id = recordKeyID
-	case slices.Contains(sealedKinds, r.Kind):
+	case r.Kind.sealsItself():
+		id = r.ID
+	case r.Kind.isSealedByParent():
 	case r.KeyVersion == 0:
 		return nil
 	default:
 		return ErrInvalid.with("record %s cannot need a version of a key", r.ID)
 	}
 	k, err := t.key(id, 0)
+	if r.Kind.sealsItself() && errors.Is(err, ErrKeyNotFound) { // a new record brings its key
+		return nil
+	}
 	if _, found := k.Version(max(1, r.KeyVersion)); err == nil && !found {
 		err = ErrOwnKeyChanged.with("record %s needs version %d of key %s", r.ID, max(1, r.KeyVersion), id)
 	}
@@ -257,12 +266,25 @@ func (c *FinishReplacement) apply(t *tx) error {
 		}
 	}
 	r.VaultsLeft = 0
-	err := scanPrefix(t.from, namePrefix(KindVault, ID{}), func(_, id []byte) (bool, error) {
+	for _, kind := range kindsThat(RecordKind.ownsKEK) {
+		if err := t.countOldKEKs(kind, &r); err != nil {
+			return err
+		}
+	}
+	r.Replaced = t.index
+	t.setRetirement(r)
+	t.advanceLockout(func(*Lockout) { t.mutableCluster().BackupNeeded = t.index })
+	return nil
+}
+
+// countOldKEKs adds the records of a kind that still have an old KEK to r.VaultsLeft.
+func (t *tx) countOldKEKs(kind RecordKind, r *Retirement) error {
+	return scanPrefix(t.from, kindPrefix(kind), func(_, id []byte) (bool, error) {
 		kek, err := t.key(idAtEnd(id), 0)
 		if err != nil || !slices.ContainsFunc(kek.Versions, r.Cutover.Exposes) {
 			return true, err
 		}
-		used, err := oldestVersionInUse(t.from, r, &kek)
+		used, err := oldestVersionInUse(t.from, *r, &kek)
 		if err == nil && !r.MustReplace(&kek) && used > kek.Versions[0].Number {
 			// The old KEK can go, but an order was open at this vault's turn.
 			err = ErrSweepLater
@@ -270,11 +292,4 @@ func (c *FinishReplacement) apply(t *tx) error {
 		r.VaultsLeft++
 		return true, err
 	})
-	if err != nil {
-		return err
-	}
-	r.Replaced = t.index
-	t.setRetirement(r)
-	t.advanceLockout(func(*Lockout) { t.mutableCluster().BackupNeeded = t.index })
-	return nil
 }

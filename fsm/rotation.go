@@ -232,6 +232,18 @@ type SubmitApproval struct {
 
 func (c *SubmitApproval) proposedAt() Time { return c.At }
 
+func (c *SubmitApproval) levelOfContent() uint32 { return levelOfApproval(c.Approval) }
+
+// levelOfApproval returns ProposalLevel for an approval that expires, or else 0.
+func levelOfApproval(der []byte) uint32 {
+	signed, err := order.DecodeSignedApproval(der)
+	if err != nil {
+		return 0
+	}
+	a, err := order.DecodeApproval(signed.Approval)
+	return levelIf(err == nil && !a.NotAfter.IsZero(), ProposalLevel)
+}
+
 func (c *SubmitApproval) apply(t *tx) error {
 	signed, err := order.DecodeSignedApproval(c.Approval)
 	if err != nil {

@@ -58,12 +58,12 @@ func (r *Salvaged) Replay(entry *raft.Log) (left []GroupedCommand, err error) {
 }
 
 // overridesOthers reports whether a change that the state has must also undo what a restore takes
-// from elsewhere. A deletion leaves no trace, and a deleted certificate can return with its id.
+// from elsewhere. A deletion leaves no trace, and some deleted records can return with their id.
 func (r *Salvaged) overridesOthers(c *ChangeVaults) bool {
 	if len(c.Delete) > 0 {
 		return !r.has(dbKey(prefixVaultRecord, c.Delete[0].ID[:]))
 	}
-	return len(c.Put) > 0 && c.Put[0].Kind == KindKMIPCertificate && r.has(dbKey(prefixVaultRecord, c.Put[0].ID[:]))
+	return len(c.Put) > 0 && c.Put[0].Kind.row().idCanReturn && r.has(dbKey(prefixVaultRecord, c.Put[0].ID[:]))
 }
 
 func partsOf(commands ...Command) (parts []Command) {
@@ -181,7 +181,7 @@ func subjectsOf(command Command) (keys [][]byte) {
 	case *ChangeVaults:
 		for _, r := range c.Put {
 			add(prefixVaultRecord, append([]ID{r.ID}, r.needs()...)...)
-			if add(prefixKey, r.RootKey, r.Vault); r.Kind == KindToken {
+			if add(prefixKey, r.RootKey, r.Vault); r.Kind.needsRecordKey() {
 				add(prefixKey, recordKeyID)
 			}
 		}
@@ -455,10 +455,10 @@ func (m *filler) redoRecords(c *ChangeVaults) {
 		return // another change came first, so the cluster has rejected the whole command
 	}
 	for _, r := range c.Put {
-		isAddedAgain := m.deleted[r.ID] && r.Kind == KindKMIPCertificate && r.Revision == 1
+		isAddedAgain := m.deleted[r.ID] && r.Kind.row().idCanReturn && r.Revision == 1
 		if isAddedAgain || !m.deleted[r.ID] && revision(r.ID) < r.Revision {
 			m.putRecord(&r, fromLog)
-			if foundKinds[r.Kind] != "" {
+			if r.Kind.isRescued() {
 				m.claimName(&r) // of two commands with one name, the first has won
 			}
 			m.records[r.ID], m.deleted[r.ID] = &r, false

@@ -43,7 +43,7 @@ func (s *Store) MendSalvaged(with Mending) ([]salvage.Finding, error) {
 	m.warnOfHoles()
 	m.scan(m.db, keyDoubts, func(key, kind []byte) {
 		if id, r := idAtEnd(key), (VaultRecord{}); m.get(dbKey(prefixVaultRecord, id[:]), &r) {
-			m.warn(kindName(r.Kind), id, r.nameForPeople(), mayBeOlder+", so what was deleted or changed may be BACK")
+			m.warn(r.Kind.row().name, id, r.nameForPeople(), mayBeOlder+", so what was deleted or changed may be BACK")
 		} else {
 			m.note(string(kind), id, "", mayBeOlder)
 		}
@@ -169,10 +169,10 @@ func (m *filler) fillFrom(other *View) {
 		case exists && (!isOlder || own.Revision >= r.Revision || !m.damage.Touches(key...)):
 		case exists || m.records[r.ID] != nil:
 			m.putRecord(r, fromOtherBackup)
-		case isOlder && foundKinds[r.Kind] != "" && m.damage.Touches(key...) && m.damage.Touches(r.nameKey()...):
+		case isOlder && r.Kind.isRescued() && m.damage.Touches(key...) && m.damage.Touches(r.nameKey()...):
 			m.putRecord(r, fromOtherBackup)
 			m.records[r.ID] = r
-			m.warn(kindName(r.Kind), r.ID, r.nameForPeople(), "it may have been deleted, and is BACK")
+			m.warn(r.Kind.row().name, r.ID, r.nameForPeople(), "it may have been deleted, and is BACK")
 		}
 	})
 	eachRecord(m.mender, from, prefixKey, func(key []byte, theirs *Key) { m.fillKey(other, key, theirs, isOlder) })
@@ -197,12 +197,14 @@ func (m *filler) putSettings(settings *InstanceSettings, reason string) {
 }
 
 func (m *filler) putRecord(r *VaultRecord, reason string) {
-	if r.Kind == KindApproval || r.Kind == KindLease {
+	row := r.Kind.row()
+	if row.rescue == noRescue {
 		return
 	}
 	m.putCopy(dbKey(prefixVaultRecord, r.ID[:]), r)
-	if m.note(kindName(r.Kind), r.ID, r.nameForPeople(), reason); r.Kind == KindManagedKey && reason != fromLog {
-		m.warn(kindName(r.Kind), r.ID, r.Name, "if it was deactivated or destroyed after this copy of its record, it is BACK")
+	m.note(row.name, r.ID, r.nameForPeople(), reason)
+	if r.Kind.hasMaterial() && row.isDestroyed == nil && reason != fromLog { // isWithdrawn cannot tell
+		m.warn(row.name, r.ID, r.nameForPeople(), "if it was deactivated or destroyed after this copy of its record, it is BACK")
 	}
 }
 
@@ -376,11 +378,11 @@ func (m *filler) changeKey(k *Key, change func(*Key)) (err error) {
 	return err
 }
 
-// isWithdrawn reports whether the index shows that a KMIP object was destroyed since this copy of
-// its record, or that a client was removed from this adapter.
+// isWithdrawn reports whether the index shows that a record was destroyed since this copy of it,
+// or was removed from this parent.
 func (m *filler) isWithdrawn(r *VaultRecord) bool {
 	now := m.records[r.ID]
-	return now != nil && (now.Vault != r.Vault || r.Kind == KindKMIPObject && !r.isDestroyedObject() && now.Name != r.Name)
+	return now != nil && (now.Vault != r.Vault || r.Kind.row().isDestroyed != nil && !r.IsDestroyed() && now.Name != r.Name)
 }
 
 // claimName gives a record its name, and reports false if another record has it.
@@ -403,11 +405,11 @@ func (m *filler) removeUnusableRecords() {
 		eachRecord(m.mender, m.db, prefixVaultRecord, func(key []byte, r *VaultRecord) {
 			if m.isWithdrawn(r) {
 				m.remove(key)
-				m.noteLoss(kindName(r.Kind), r.ID, r.nameForPeople(), "it was destroyed or removed after the only copy of its record")
+				m.noteLoss(r.Kind.row().name, r.ID, r.nameForPeople(), "it was destroyed or removed after the only copy of its record")
 				return
 			}
 			err := t.checkKeyVersion(r)
-			if err == nil && r.Kind.keyClass() == ClassSystem {
+			if err == nil && r.Kind.needsKey() {
 				_, err = t.key(r.ID, 0)
 			}
 			if slices.ContainsFunc(r.needs(), func(id ID) bool { return !m.has(dbKey(prefixVaultRecord, id[:])) }) {
@@ -421,7 +423,7 @@ func (m *filler) removeUnusableRecords() {
 				return
 			}
 			m.remove(key)
-			m.noteLoss(kindName(r.Kind), r.ID, r.nameForPeople(), "it needs a record, a key or a name that is gone")
+			m.noteLoss(r.Kind.row().name, r.ID, r.nameForPeople(), "it needs a record, a key or a name that is gone")
 		})
 	}
 }
@@ -491,16 +493,13 @@ func (m *filler) indexKeys() map[ID]*Key {
 // indexRecords builds the indexes and counts of vault records again.
 func (m *filler) indexRecords() {
 	m.clear(prefixRecordName, prefixRecordUser, prefixRecordDue, prefixRecordTerm, prefixRootKeyUser, prefixObjectCount)
-	objects := map[ID]ObjectCounts{}
+	objects := countsByAdapter{}
 	eachRecord(m.mender, m.db, prefixVaultRecord, func(_ []byte, r *VaultRecord) {
 		for _, key := range r.indexKeys() {
 			m.set(key, r.ID[:])
 		}
 		m.set(r.nameKey(), r.nameValue())
-		if counts := objects[r.Vault]; r.Kind == KindKMIPObject {
-			*counts.of(r)++
-			objects[r.Vault] = counts
-		}
+		objects.add(r)
 	})
 	for adapter, counts := range objects {
 		m.put(dbKey(prefixObjectCount, adapter[:]), counts)

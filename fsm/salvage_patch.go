@@ -102,11 +102,6 @@ func (m *mender) hasHoleIn(prefixes ...byte) bool {
 	return slices.ContainsFunc(prefixes, func(p byte) bool { return m.damage.Touches(p) })
 }
 
-func kindName(kind RecordKind) string {
-	others := map[RecordKind]string{KindApproval: "approval", KindLease: "lease", KindKMIPCertificate: "KMIP certificate"}
-	return cmp.Or(foundKinds[kind], others[kind])
-}
-
 // holeAdvice says what a hole in each kind of records means. Other kinds are built again, or do not
 // outlast a restore.
 var holeAdvice = []struct {
@@ -279,10 +274,10 @@ func (m *mender) settleDoubts(d *salvage.Damage) {
 			}
 		case prefixVaultRecord:
 			if r := (VaultRecord{}); m.get(key, &r) {
-				if records[r.ID] == nil && !d.Touches(prefixRecordName) || foundKinds[r.Kind] == "" {
+				if records[r.ID] == nil && !d.Touches(prefixRecordName) || !r.Kind.isRescued() {
 					m.remove(key)
 				} else {
-					m.doubt(kindName(r.Kind), r.ID, r.nameForPeople())
+					m.doubt(r.Kind.row().name, r.ID, r.nameForPeople())
 				}
 			}
 		case prefixAPIKey:
@@ -479,8 +474,8 @@ func (m *mender) noteLosses(orphans map[uint64]salvage.Blob) {
 		m.noteLoss("key", id, k.name, "its record is lost")
 	}
 	for id, r := range m.indexedRecords() {
-		if !m.has(dbKey(prefixVaultRecord, id[:])) && r.Kind != KindLease {
-			m.noteLoss(kindName(r.Kind), id, r.nameForPeople(), "its record is lost")
+		if !m.has(dbKey(prefixVaultRecord, id[:])) && !r.Kind.row().isBookkeeping {
+			m.noteLoss(r.Kind.row().name, id, r.nameForPeople(), "its record is lost")
 		}
 	}
 	slices.SortFunc(m.findings[first:], func(a, b salvage.Finding) int {

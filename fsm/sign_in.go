@@ -136,6 +136,10 @@ type PutSignIn struct {
 
 func (c *PutSignIn) changedKeys() []ID { return []ID{c.Record.Serial} }
 
+func (c *PutSignIn) levelOfContent() uint32 {
+	return levelIf(c.Record.Issuer != nil && c.Record.Issuer.Kind != "", AuthorityLevel)
+}
+
 func (c *PutSignIn) apply(t *tx) error {
 	r := c.Record
 	if r.Name == "" || r.Serial == (ID{}) || (r.Issuer == nil) == (r.Rule == nil) || r.Rule != nil && c.Replaces != (ID{}) {

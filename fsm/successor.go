@@ -22,7 +22,7 @@ func (v *View) CheckHistory(other *View) error {
 // CompareSnapshot is like View.CheckHistory for a checkpoint with the state at an index of Raft. It
 // also returns those of the commands that the checkpoint lacks. Of commands that are older than its
 // stored results, it can only look for the key material. If the whole state is that old, it adds
-// a command for each managed key and KMIP object that the checkpoint lacks.
+// commands for the records with key material that the checkpoint lacks.
 func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raft.Log, versionsOf VersionsOf) (lacking []*raft.Log, err error) {
 	view, err := s.View()
 	if err != nil {
@@ -42,7 +42,7 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 		return nil, err
 	}
 	if last, _ := results.lastUntil(view.Index()); last == 0 && index > view.Index() { // the histories were not compared
-		for _, kind := range []RecordKind{KindManagedKey, KindKMIPObject} {
+		for _, kind := range kindsThat(RecordKind.hasMaterial) {
 			records, err := lackingRecords(kind, db, view, versionsOf)
 			if err != nil {
 				return nil, err
@@ -68,7 +68,7 @@ func (s *Store) CompareSnapshot(checkpoint string, index uint64, commands []*raf
 	return lacking, nil
 }
 
-// lackingRecords returns commands with the managed keys or KMIP objects of a state that a newer
+// lackingRecords returns commands with the records of one kind that a state has and a newer
 // store lacks. A record may have been deleted, which leaves no trace. A missing version means
 // another history.
 func lackingRecords(kind RecordKind, newer reader, older *View, versionsOf VersionsOf) (commands []*raft.Log, err error) {
@@ -79,19 +79,19 @@ func lackingRecords(kind RecordKind, newer reader, older *View, versionsOf Versi
 		commands, pending, size = append(commands, entry), nil, 0
 		return err
 	}
-	err = scanPrefix(older.snap.get(), dbKey(prefixRecordName, []byte{byte(kind)}), func(_, value []byte) (bool, error) {
+	err = scanPrefix(older.snap.get(), kindPrefix(kind), func(_, value []byte) (bool, error) {
 		r, err := older.VaultRecord(idAtEnd(value))
-		if err != nil || r.isDestroyedObject() {
+		if err != nil || r.IsDestroyed() {
 			return true, err
 		}
 		if isLacking, err := lacks(newer, FoundKey{ID: r.ID, record: &r}, versionsOf); err != nil || !isLacking {
 			return true, err
 		}
 		if _, err := getBytes(newer, dbKey(prefixVaultRecord, r.ID[:])); err == nil {
-			return false, fmt.Errorf("%w: the newer one lacks a version of managed key %s", ErrOtherHistory, r.ID)
+			return false, fmt.Errorf("%w: the newer one lacks a version of %s %s", ErrOtherHistory, kind.row().name, r.ID)
 		}
 		// Each command becomes a file, and the deletion of one adapter can take a million objects.
-		if pending, size = append(pending, r), size+len(r.AuthenticatedData()); kind == KindKMIPObject && size < MaxCommandSize/4 {
+		if pending, size = append(pending, r), size+len(r.AuthenticatedData()); !kind.row().hasVersions && size < MaxCommandSize/4 {
 			return true, nil
 		}
 		return true, flush()
@@ -111,7 +111,7 @@ func setAsideRecords(newer reader, older *View, records []VaultRecord) (*raft.Lo
 	for _, r := range records {
 		digest.Write(r.AuthenticatedData())
 		needs := r.Uses
-		if r.Kind == KindKMIPObject { // an adapter has no key, so checkHasKeys does not miss it
+		if !r.Kind.row().parent.needsKey() { // checkHasKeys notices only the loss of a parent with a key
 			needs = r.needs()
 		}
 		for _, id := range needs {

@@ -57,7 +57,11 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 		return cmp.Or(err, t.addDataKey(&k, &RememberDataKey{DataKey: *f.dataKey}))
 	}
 	if f.record != nil {
-		if err := t.takeRecord(f.record, f.key != nil, taker); err != nil || f.key == nil {
+		takesKey, err := t.takesKeyOf(f)
+		if err != nil {
+			return err
+		}
+		if err := t.takeRecord(f.record, takesKey, taker); err != nil || !takesKey {
 			return err
 		}
 	}
@@ -164,14 +168,30 @@ func (k Key) WithVersion(version KeyVersion) Key {
 	return k
 }
 
-// takeRecord stores a new vault record, a managed key with more versions, or a later revision of a
-// KMIP object.
+// takesKeyOf reports whether the state must take a key with a found record. A later revision keeps
+// the key that the state has.
+func (t *tx) takesKeyOf(f FoundKey) (bool, error) {
+	r := f.record
+	if r.Kind.row().key == noKey || !r.Kind.hasMaterial() {
+		return f.key != nil, nil
+	}
+	switch isLater, err := t.exists(dbKey(prefixVaultRecord, r.ID[:])); {
+	case err != nil || isLater:
+		return false, err
+	case f.key == nil && r.Kind.needsKey():
+		return false, ErrKeyNotFound.with("its key is missing")
+	}
+	return f.key != nil, nil
+}
+
+// takeRecord stores a new vault record, one with more versions, or a later revision.
 func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 	var before VaultRecord
 	if err := getRecord(t.from, dbKey(prefixVaultRecord, r.ID[:]), &before); err != nil && !errors.Is(err, ErrNotFound) {
 		return err
 	}
-	if before.Revision != 0 && r.Kind == KindManagedKey && !beginsWith(taker.VersionsOf(r), taker.VersionsOf(&before)) {
+	getsVersions := before.Revision != 0 && r.Kind.row().hasVersions
+	if getsVersions && !taker.VersionsOf.continues(r, &before) {
 		return ErrKeyExists.with("the key has other versions")
 	}
 	if taken, err := t.exists(r.nameKey()); err != nil {
@@ -191,24 +211,21 @@ func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 	}
 	after := *r
 	var err error
-	if before.Revision != 0 && r.Kind == KindManagedKey && taker.JoinVersions != nil {
-		if after, err = taker.JoinVersions(r, &before); err == nil && after.Tag == before.Tag { // it comes from both records
-			_, err = taker.Retag(before.AuthenticatedData(), before.Tag, before.AuthenticatedData())
-		}
-		if err != nil {
+	if getsVersions {
+		if after, err = taker.join(r, &before); err != nil {
 			return ErrInvalid.with("%v", err)
 		}
 	}
 	if after.Tag, err = taker.Retag(r.AuthenticatedData(), r.Tag, after.AuthenticatedData()); err != nil {
 		return ErrInvalid.with("%v", err)
 	}
-	if r.Kind >= KindKMIPAdapter { // the lost cluster had this level
-		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, KMIPLevel)
+	if level := r.Kind.row().level; level > 1 { // the lost cluster had this level
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, level)
 	}
 	if taker.LevelOf != nil {
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, taker.LevelOf(r))
 	}
-	t.countKeysInRecord(&before, &after, hasBlob)
+	t.countKeysInRecord(recordChange{&before, &after, hasBlob})
 	t.storeRecord(&before, &after)
 	return nil
 }

@@ -55,20 +55,6 @@ func (t *tx) checkTransitLevel(k *Key) error {
 	return nil
 }
 
-// hasTransitFields reports whether a command of an earlier level has a field of TransitLevel.
-func hasTransitFields(command Command) bool {
-	switch c := command.(type) {
-	case *CreateKey:
-		return c.Metadata.Transit != TransitSettings{}
-	case *UpdateKey:
-		return c.Transit != nil
-	case *UpdateInstance:
-		s := &c.Settings
-		return len(s.Mounts) > 0 || s.WrappingKey != ID{} || s.Policies.TransitExport != Policy{} || s.Policies.VaultDefaults != Policy{}
-	}
-	return false
-}
-
 // DefaultMount is the mount that every instance has. It has the keys of all key rings.
 // InstanceSettings.Mounts lists it only after a setting was changed.
 const DefaultMount = "transit"

@@ -24,6 +24,10 @@ type TrimKey struct {
 func (c *TrimKey) proposedAt() Time  { return c.At }
 func (c *TrimKey) changedKeys() []ID { return []ID{c.Key} }
 
+func (c *TrimKey) levelOfContent() uint32 {
+	return levelIf(c.KeepUntil != 0, AuthorityLevel)
+}
+
 func (c *TrimKey) apply(t *tx) error {
 	before, k, err := t.applyTo(c.Key, c.ExpectedRevision, c, c.Tag)
 	if err != nil {

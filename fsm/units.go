@@ -170,6 +170,8 @@ type ClearCurrent struct {
 	Approval []byte `cbor:"1,keyasint"`
 }
 
+func (c *ClearCurrent) levelOfContent() uint32 { return levelOfApproval(c.Approval) }
+
 func (c *ClearCurrent) apply(t *tx) error {
 	signed, err := order.DecodeSignedApproval(c.Approval)
 	if err != nil {

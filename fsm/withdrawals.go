@@ -41,7 +41,8 @@ func (v *View) Withdrawals(later *View, visit func(text string)) error {
 			say(t.Revoked && !was.Revoked, "token %v of API key %v was revoked", t.ID, t.APIKey)
 		}),
 		eachDifference(from, to, prefixVaultRecord, func(_ []byte, r, now VaultRecord) {
-			say(r.Kind == KindKMIPCertificate && now.Vault != r.Vault, "KMIP client %v %q was deleted", r.ID, r.Name)
+			client := r.Kind.row().admits
+			say(client != "" && (now.Revision == 0 || now.Vault != r.Vault), "%s %v %q was deleted", client, r.ID, r.Name)
 		}),
 		eachDifference(from, to, prefixKey, func(_ []byte, k, now Key) {
 			what := k.withdrawal(&now)
@@ -49,7 +50,7 @@ func (v *View) Withdrawals(later *View, visit func(text string)) error {
 		}),
 		eachDifference(from, to, prefixVaultRecord, func(_ []byte, r, now VaultRecord) {
 			what := r.withdrawal(&now)
-			say(what != "", "%s %v %q %s", foundKinds[r.Kind], r.ID, r.nameForPeople(), what)
+			say(what != "", "%s %v %q %s", r.Kind.row().name, r.ID, r.nameForPeople(), what)
 		}),
 	)
 }
@@ -74,11 +75,11 @@ func (k *Key) withdrawal(now *Key) string {
 
 func (r *VaultRecord) withdrawal(now *VaultRecord) string {
 	switch {
-	case foundKinds[r.Kind] == "" || r.Kind == KindSubkey || r.isDestroyedObject():
+	case !r.Kind.isRescued() || r.Kind.row().isKnownByName || r.IsDestroyed():
 		return ""
-	case now.Revision == 0 || now.isDestroyedObject():
+	case now.Revision == 0 || now.IsDestroyed():
 		return "was deleted"
-	case !bytes.Equal(r.Body, now.Body) && slices.Contains([]RecordKind{KindManagedKey, KindKMIPObject, KindToken}, r.Kind):
+	case !bytes.Equal(r.Body, now.Body) && (r.Kind.hasMaterial() || r.Kind.row().hasCredentials):
 		return "was changed, which may have ended its use" // the state cannot read the body
 	}
 	return ""

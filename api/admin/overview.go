@@ -58,17 +58,6 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 	return out, s.explain(err)
 }
 
-// ep11Use returns whether programs may hold blobs of GREP11, and the number of PKCS #11 tokens.
-func ep11Use(v *fsm.View) (heldBlobs bool, tokenCount int, err error) {
-	subkeys, err := v.VaultRecords(fsm.KindSubkey, fsm.ID{})
-	if err != nil {
-		return false, 0, err
-	}
-	tokens, err := v.VaultRecords(fsm.KindToken, fsm.ID{})
-	// A restored cluster does not know whether the lost one gave out blobs after the backup.
-	return len(subkeys) > 0 || v.Cluster().Epochs.CurrentIsRestored(), len(tokens), err
-}
-
 // Watch returns a number that grows with each change that Overview shows, except changes of nodes
 // and of the number of keys. The channel is closed at the next such change.
 func (s *Server) Watch() (version uint64, changed <-chan struct{}) { return s.backend.State.Watch() }

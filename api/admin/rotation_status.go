@@ -350,18 +350,6 @@ func (s *Server) suspectBlobs(v *fsm.View, r fsm.Rotation, statements []*order.S
 	return out
 }
 
-// purposeOf says what a key of GREP11 or PKCS #11 is for. It returns "" for all other keys.
-func purposeOf(v *fsm.View, key fsm.ID) string {
-	record, _ := v.VaultRecord(key) // most keys have no such record
-	if record.Kind == fsm.KindSubkey {
-		return "the key that decrypts the GREP11 blobs which programs got under the master key " + record.Name
-	}
-	if token, err := v.VaultRecord(record.Vault); err == nil && record.Kind == fsm.KindObject {
-		return fmt.Sprintf("an object of the PKCS #11 token %q", token.Name)
-	}
-	return ""
-}
-
 // activationCommand returns the command that approves the activation, as the last step has named
 // it.
 func activationCommand(r fsm.Rotation) string {

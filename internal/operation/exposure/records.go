@@ -6,14 +6,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/fxamacker/cbor/v2"
-
-	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/order"
-	"tumbler/ep11"
 	"tumbler/fsm"
-	"tumbler/internal/service/kmip"
-	"tumbler/orchestrator"
 )
 
 // addCluster adds members, Tumbler's own keys, the clean-up, and the backup.
@@ -89,18 +83,6 @@ func (l *lister) addRetiredKeys() error {
 	return err
 }
 
-// addSubkeys adds the EP11 subkeys that the state has stored under the stolen master key.
-func (l *lister) addSubkeys() error {
-	return l.each(fsm.KindSubkey, fsm.ID{}, func(r fsm.VaultRecord) error {
-		k, err := l.view.Key(r.ID)
-		if err == nil && l.view.Retirement().BreakIn.Exposes(k.CurrentVersion()) {
-			l.add(subkey, r.ID, "of the master key "+r.Name,
-				"tumbler tke auto-mk-rotate --retired-key destroy --policy online")
-		}
-		return err
-	})
-}
-
 // each calls f for the records of one kind in a vault or token.
 func (l *lister) each(k fsm.RecordKind, in fsm.ID, f func(fsm.VaultRecord) error) error {
 	ids, err := l.view.VaultRecords(k, in)
@@ -116,30 +98,6 @@ func (l *lister) each(k fsm.RecordKind, in fsm.ID, f func(fsm.VaultRecord) error
 	return err
 }
 
-// addVaults adds keystores and managed keys. A malformed record counts as exposed, so that it
-// cannot keep people from seeing the list.
-func (l *lister) addVaults() error {
-	if !l.wants(credentials, managedKey, rotatedKey, replacedKey, oldVersions) {
-		return nil
-	}
-	return l.each(fsm.KindVault, fsm.ID{}, func(vault fsm.VaultRecord) error {
-		addKeystore := func(r fsm.VaultRecord) error {
-			var k orchestrator.Keystore
-			if cbor.Unmarshal(r.Body, &k) != nil || k.IsExposed(l.lockout) {
-				l.add(credentials, r.ID, fmt.Sprintf("%s in vault %s, at %s", r.Name, vault.Name, k.Location()),
-					"tumbler keystore update {} --renew-credentials")
-			}
-			return nil
-		}
-		addKey := func(r fsm.VaultRecord) error {
-			l.addManagedKey(r, r.Name+" in vault "+vault.Name)
-			return nil
-		}
-		return cmp.Or(l.each(fsm.KindKeystore, vault.ID, addKeystore),
-			l.each(fsm.KindManagedKey, vault.ID, addKey))
-	})
-}
-
 func (l *lister) addBridges() error {
 	all, err := l.view.Bridges()
 	for _, b := range all {
@@ -148,72 +106,6 @@ func (l *lister) addBridges() error {
 		}
 	}
 	return err
-}
-
-func (l *lister) addManagedKey(r fsm.VaultRecord, name string) {
-	k := orchestrator.Key{Entry: orchestrator.Entry{ID: r.ID}}
-	isMalformed := cbor.Unmarshal(r.Body, &k) != nil
-	inUse, material := k.Exposure(l.lockout)
-	for _, id := range material {
-		l.managedMaterial[id] = r.ID
-	}
-	switch {
-	case !inUse && !isMalformed:
-	case k.State != orchestrator.Active:
-		l.add(managedKey, r.ID, name+" (not active: or destroy it)",
-			"tumbler key activate {} && tumbler key rotate {}")
-	case k.IsRotating():
-		l.add(managedKey, r.ID, name, "tumbler key sync {}")
-	default:
-		l.add(managedKey, r.ID, name, "tumbler key rotate {}")
-	}
-}
-
-// addTokens adds the PINs and objects of PKCS #11 tokens. The command for an object only lists,
-// since one that deletes by token, label or CKA_ID could destroy a renewed key too.
-func (l *lister) addTokens() error {
-	const tool = "pkcs11-tool --module MODULE --token-label LABEL --login"
-	const changePIN = tool + " --change-pin"
-	return l.each(fsm.KindToken, fsm.ID{}, func(token fsm.VaultRecord) error {
-		for _, user := range ep11.ExposedPINs(token, l.lockout) {
-			if user == ck.SecurityOfficer {
-				l.add(officerPIN, token.ID, token.Name, changePIN+" --login-type so")
-			} else {
-				l.add(userPIN, token.ID, token.Name, changePIN)
-			}
-		}
-		if !l.wants(tokenObject) {
-			return nil
-		}
-		return l.each(fsm.KindObject, token.ID, func(r fsm.VaultRecord) error {
-			if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
-				name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
-				l.add(tokenObject, r.ID, name+" in token "+token.Name, tool+" --list-objects")
-			}
-			return nil
-		})
-	})
-}
-
-// addAdapters adds the certificates and the objects of KMIP adapters.
-func (l *lister) addAdapters() error {
-	return l.each(fsm.KindKMIPAdapter, fsm.ID{}, func(adapter fsm.VaultRecord) error {
-		err := l.each(fsm.KindKMIPCertificate, adapter.ID, func(r fsm.VaultRecord) error {
-			if kmip.IsCertificateExposed(r, l.lockout) {
-				l.add(kmipClient, r.ID, r.Name+" of adapter "+adapter.Name, fmt.Sprintf("tumbler kmip client delete --adapter %s {}", adapter.ID))
-			}
-			return nil
-		})
-		if err != nil || !l.wants(kmipObject) {
-			return err
-		}
-		return l.each(fsm.KindKMIPObject, adapter.ID, func(r fsm.VaultRecord) error {
-			if name, isExposed := kmip.ExposedObject(r, l.lockout); isExposed {
-				l.add(kmipObject, r.ID, name+" in adapter "+adapter.Name, fmt.Sprintf("tumbler kmip object show --adapter %s {}", adapter.ID))
-			}
-			return nil
-		})
-	})
 }
 
 // addKeys adds KMS keys. Call addVaults first. A page reads only the keys that it needs.

@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
@@ -100,6 +99,19 @@ func (it *item) describe(reasons ...string) client.FoundKey {
 	return out
 }
 
+// owner describes the key that gets a version, or the token that gets an object. An id does not say
+// whose that is: callers can choose ids, and a reset keeps them.
+type owner struct {
+	Name      string      `cbor:"1,keyasint"`
+	Created   fsm.Change  `cbor:"2,keyasint"`
+	KeyRing   fsm.KeyRing `cbor:"3,keyasint,omitzero"`
+	LastReset fsm.ID      `cbor:"4,keyasint,omitzero"`
+}
+
+func keyOwner(v *fsm.View, k *fsm.Key) owner {
+	return owner{Name: k.Metadata.Name, Created: k.Created, KeyRing: keyRing(v, k.Metadata.KeyRing)}
+}
+
 // isManaged reports whether the item is the root key of a managed key in an internal keystore.
 func (it *item) isManaged() bool {
 	return it.Find.Record == nil && it.Find.Key != nil && it.Find.Key.Created.By == kms.ByOrchestrator
@@ -119,17 +131,13 @@ func (it *item) deletionDoubt() string {
 // leavesNoTrace reports whether the state would not know that it has deleted the item. Each history
 // gives the subkey of a master key another id.
 func (it *item) leavesNoTrace() bool {
-	return it.Find.Record != nil && (it.Find.Key == nil || it.Find.Record.Kind == fsm.KindSubkey)
+	return it.Find.Record != nil && (it.Find.Key == nil || it.Find.Record.Kind.Traits().IsKnownByName)
 }
 
 // doubts returns what no crypto unit can verify, so that the administrators must decide.
 func (it *item) doubts() (doubts []string) {
-	if r, o := it.Find.Record, it.Owner; r != nil && r.Kind == fsm.KindObject {
-		doubt := fmt.Sprintf("it goes to the token %q of %s", o.Name, o.Created.At.Time().UTC().Format(time.RFC3339))
-		if !o.LastReset.IsZero() {
-			doubt += ", which was reset since"
-		}
-		doubts = append(doubts, doubt)
+	if doubt := rulesOf(it.Find.Record).doubt; doubt != nil {
+		doubts = append(doubts, doubt(it))
 	}
 	if doubt := it.deletionDoubt(); doubt != "" {
 		doubts = append(doubts, doubt)

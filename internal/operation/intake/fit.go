@@ -292,7 +292,8 @@ func (f *fitter) fitVersion() error {
 
 func (f *fitter) fitRecord() error {
 	r := *f.Find.Record
-	if r.Kind == fsm.KindToken && len(f.RecordKeys) > 0 {
+	traits := r.Kind.Traits()
+	if traits.NeedsRecordKey && len(f.RecordKeys) > 0 {
 		return errors.New("its PINs need a record key that the cluster does not have")
 	}
 	if err := f.verify(r.AuthenticatedData(), r.Tag, f.RecordKeys); err != nil {
@@ -309,12 +310,12 @@ func (f *fitter) fitRecord() error {
 	if err != nil && !errors.Is(err, fsm.ErrNotFound) {
 		return err
 	}
-	if isSealed(&r) {
+	if traits.IsSealedByParent {
 		if err := f.reseal(&r); err != nil {
 			return err
 		}
 	}
-	if r.Kind == fsm.KindVault { // a replaced master key may open this KEK, so it seals nothing new
+	if traits.OwnsKEK { // a replaced master key may open this KEK, so it seals nothing new
 		kek := *f.Find.Key
 		kek.Versions = slices.Clone(kek.Versions)
 		kek.Versions[len(kek.Versions)-1].Retired = f.view.Retirement().Cutover.At
@@ -327,13 +328,10 @@ func (f *fitter) fitRecord() error {
 
 // checkReceiver checks the token, vault or key ring that would get an authentic record or its keys.
 func (f *fitter) checkReceiver(r *fsm.VaultRecord) error {
-	if r.Kind == fsm.KindObject {
-		return f.fitObject(r)
+	if check := rulesOf(r).checkReceiver; check != nil {
+		return check(f, r)
 	}
-	kind := fsm.KindVault
-	if r.Kind == fsm.KindKMIPObject {
-		kind = fsm.KindKMIPAdapter
-	}
+	kind := fsm.RecordKind(r.Kind.Traits().Parent)
 	if vault, err := f.view.VaultRecord(r.Vault); err == nil && vault.Kind != kind {
 		return fmt.Errorf("another record has the id of its vault or adapter %s", r.Vault)
 	}
@@ -341,10 +339,6 @@ func (f *fitter) checkReceiver(r *fsm.VaultRecord) error {
 		return f.checkTeam(ring, since, ring)
 	}
 	return nil
-}
-
-func isSealed(r *fsm.VaultRecord) bool {
-	return r.Kind == fsm.KindManagedKey || r.Kind == fsm.KindKeystore
 }
 
 // reseal moves the values of a record to the current KEK of its vault.
@@ -369,11 +363,13 @@ func (f *fitter) reseal(r *fsm.VaultRecord) error {
 		return cryptounit.ErrBlobMismatch
 	case bytes.Equal(from.Attributes, to.Attributes):
 		return nil
+	case rulesOf(r).reseal == nil:
+		return errors.New("the cluster has replaced the key that has sealed it: restore the backup for practice to read it")
 	case from.Version >= to.Version:
 		return errors.New("the other history has replaced the key of its vault: rotate the master key, and try again")
 	}
 	if r.KeyVersion = fsm.StoredVersion(to.Version); f.unit == nil {
 		return nil
 	}
-	return orchestrator.ResealFound(f.unit, r, from, to)
+	return rulesOf(r).reseal(f.unit, r, from, to)
 }

@@ -119,21 +119,20 @@ func (p *planner) noteChanges(command fsm.Command) {
 	case *fsm.PurgeKey:
 		p.deleted[c.Key] = true
 	case *fsm.TakeKey:
-		p.noteToken(c.Find.Record)
+		p.noteRecord(c.Find.Record)
 	case *fsm.ChangeVaults:
 		for _, r := range c.Delete {
 			p.deleted[r.ID] = true
 		}
 		for _, r := range c.Put {
-			p.noteToken(&r)
+			p.noteRecord(&r)
 		}
 	}
 }
 
-func (p *planner) noteToken(r *fsm.VaultRecord) {
-	if r != nil && r.Kind == fsm.KindToken {
-		o, _ := tokenOwner(r)
-		p.tokens[r.ID] = slices.Compact(append(p.tokens[r.ID], o))
+func (p *planner) noteRecord(r *fsm.VaultRecord) {
+	if note := rulesOf(r).note; note != nil {
+		note(p, r)
 	}
 }
 
@@ -191,21 +190,23 @@ func (p *planner) endBatch() error {
 }
 
 // isObsolete reports whether the backup itself has destroyed or replaced a find, or whether the
-// cluster has the same subkey with another id.
+// cluster has the same record with another id.
 func (p *planner) isObsolete(f *fsm.Find) bool {
 	r := f.Record
 	if isPurged, _ := p.theirs.IsPurged(f.ID); isPurged || r == nil {
 		return isPurged
 	}
-	if r.Kind == fsm.KindSubkey {
+	traits := r.Kind.Traits()
+	if traits.IsKnownByName {
 		_, err := p.own.VaultRecordByName(r.Kind, fsm.ID{}, r.Name)
 		return err == nil
 	}
 	newest := p.logged[f.ID].Record
-	if r.Kind == fsm.KindManagedKey {
-		return isNewer(newest, r) && (orchestrator.VersionsOf(newest) == nil || slices.Equal(orchestrator.VersionsOf(newest), orchestrator.VersionsOf(r)))
+	if isReplacedBy := rulesOf(r).isReplacedBy; isReplacedBy != nil {
+		return isNewer(newest, r) && isReplacedBy(r, newest)
 	}
-	return r.Kind == fsm.KindKMIPObject && (len(r.Terms) == 0 || isNewer(newest, r))
+	// In a command, a later revision comes without the key of its record.
+	return r.IsDestroyed() || traits.HasMaterial && !traits.HasKey && isNewer(newest, r)
 }
 
 // complete adds what the backup knows about an item, or returns why that forbids to take it.
@@ -258,7 +259,7 @@ func (p *planner) completeTeam(it *item, had, name string) error {
 
 func (p *planner) completeRecord(it *item, isOfState bool) error {
 	r := it.Find.Record
-	if p.HasHoles && isOfState && r.Kind == fsm.KindObject && it.Find.Key == nil {
+	if p.HasHoles && isOfState && rulesOf(r).mayLackKey && it.Find.Key == nil {
 		return errors.New("the damage may have taken its key")
 	}
 	if _, err := p.own.VaultRecord(r.ID); err != nil && it.leavesNoTrace() {
@@ -268,15 +269,12 @@ func (p *planner) completeRecord(it *item, isOfState bool) error {
 			return errors.New("somebody may have deleted it on purpose: if not, give --maybe-deleted")
 		}
 	}
-	if r.Kind == fsm.KindObject {
-		return p.completeObject(it)
-	}
-	if ring, _ := orchestrator.KeyRingOf(r); ring != "" {
-		if err := p.completeTeam(it, ring, ring); err != nil {
+	if complete := rulesOf(r).complete; complete != nil {
+		if err := complete(p, it); err != nil {
 			return err
 		}
 	}
-	if !isSealed(r) {
+	if !r.Kind.Traits().IsSealedByParent {
 		return nil
 	}
 	logged := p.logged[r.Vault]

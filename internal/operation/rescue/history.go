@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"strings"
 
 	"tumbler/fsm"
@@ -16,8 +17,8 @@ var ErrDeletedOrLost = errors.New("it was deleted, or is lost")
 // CheckFollows returns fsm.ErrOtherHistory unless the present state has come from that of a backup.
 //
 // If the backup is older than all requests that the state remembers, it compares the term and the
-// keys: machines that are set back with their memory keep the term. A missing managed key or KMIP
-// object then gives ErrDeletedOrLost.
+// keys: machines that are set back with their memory keep the term. A missing record with key
+// material then gives ErrDeletedOrLost.
 func CheckFollows(present, saved *fsm.View) error {
 	p, err := saved.PositionAt(saved.Index())
 	if err := cmp.Or(err, present.CheckPassed(p)); err != nil {
@@ -33,8 +34,13 @@ func CheckFollows(present, saved *fsm.View) error {
 			return nil
 		}
 	}
-	return cmp.Or(checkHasDataKeys(present, saved), checkHasRecords(present, saved, fsm.KindVault, fsm.KindManagedKey),
-		checkHasRecords(present, saved, fsm.KindKMIPAdapter, fsm.KindKMIPObject))
+	err = checkHasDataKeys(present, saved)
+	for number := 0; number <= math.MaxUint8 && err == nil; number++ {
+		if kind := fsm.RecordKind(number); kind.Traits().HasMaterial {
+			err = checkHasRecords(present, saved, kind)
+		}
+	}
+	return err
 }
 
 // checkHasDataKeys compares the data keys that a bridge has remembered. That reads all keys, so it
@@ -55,9 +61,9 @@ func checkHasDataKeys(present, saved *fsm.View) error {
 }
 
 // checkHasRecords compares the records of a kind that has its material in the record.
-func checkHasRecords(present, saved *fsm.View, container, kind fsm.RecordKind) error {
+func checkHasRecords(present, saved *fsm.View, kind fsm.RecordKind) error {
 	var doubt error
-	containers, err := saved.VaultRecords(container, fsm.ID{})
+	containers, err := containersOf(saved, kind)
 	for _, in := range containers {
 		ids, err := saved.VaultRecords(kind, in)
 		for i := 0; err == nil && i < len(ids); i++ {
@@ -72,9 +78,27 @@ func checkHasRecords(present, saved *fsm.View, container, kind fsm.RecordKind) e
 	return cmp.Or(err, doubt)
 }
 
+// containersOf returns the ids of all records that can contain those of a kind. For a kind without
+// a parent, that is the zero id.
+func containersOf(v *fsm.View, kind fsm.RecordKind) (all []fsm.ID, _ error) {
+	parent := fsm.RecordKind(kind.Traits().Parent)
+	if parent == 0 {
+		return []fsm.ID{{}}, nil
+	}
+	outer, err := containersOf(v, parent)
+	for _, in := range outer {
+		ids, err := v.VaultRecords(parent, in)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, ids...)
+	}
+	return all, err
+}
+
 func checkHasRecord(present, saved *fsm.View, id fsm.ID) error {
 	r, err := saved.VaultRecord(id)
-	if err != nil || r.Kind == fsm.KindKMIPObject && len(r.Terms) == 0 { // such an object is destroyed
+	if err != nil || r.IsDestroyed() {
 		return err
 	}
 	for _, f := range fsm.KeysIn(&fsm.ChangeVaults{Put: []fsm.VaultRecord{r}}) {
@@ -84,7 +108,7 @@ func checkHasRecord(present, saved *fsm.View, id fsm.ID) error {
 			continue
 		}
 		if _, err := present.VaultRecord(id); err == nil {
-			return fmt.Errorf("%w: the newer one lacks a version of managed key %s", fsm.ErrOtherHistory, id)
+			return fmt.Errorf("%w: the newer one lacks a version of %s %s", fsm.ErrOtherHistory, f.Kind, id)
 		}
 		return fmt.Errorf("only the backup has the %s %s: %w", f.Kind, id, ErrDeletedOrLost)
 	}

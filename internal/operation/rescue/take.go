@@ -198,11 +198,11 @@ func (t *Taker) leaveOut(own *fsm.View, f fsm.FoundKey) error {
 func deletionDoubt(view *fsm.View, f fsm.Find, isNew bool) string {
 	own, missing := view.VaultRecord(f.ID)
 	switch {
-	case missing == nil && own.Kind == fsm.KindKMIPObject && len(own.Terms) == 0:
+	case missing == nil && own.IsDestroyed():
 		return "it was destroyed, and is BACK: destroy it again, unless somebody has restored it"
 	case missing == nil || isNew:
 		return ""
-	case f.Record != nil && (f.Key == nil || f.Record.Kind == fsm.KindSubkey):
+	case f.Record != nil && (f.Key == nil || f.Record.Kind.Traits().IsKnownByName):
 		return "if it was deleted on purpose, it is BACK: delete it again"
 	case f.Record == nil && f.Key != nil && f.Key.Created.By == kms.ByOrchestrator:
 		return "if its managed key was destroyed, that material is BACK"

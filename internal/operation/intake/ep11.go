@@ -3,6 +3,8 @@ package intake
 import (
 	"errors"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
@@ -10,17 +12,24 @@ import (
 	"tumbler/fsm"
 )
 
-// owner describes the key that gets a version, or the token that gets an object. An id does not say
-// whose that is: callers can choose ids, and a reset keeps them.
-type owner struct {
-	Name      string      `cbor:"1,keyasint"`
-	Created   fsm.Change  `cbor:"2,keyasint"`
-	KeyRing   fsm.KeyRing `cbor:"3,keyasint,omitzero"`
-	LastReset fsm.ID      `cbor:"4,keyasint,omitzero"`
+var ep11Rules = map[fsm.RecordKind]rules{
+	fsm.KindToken:  {note: (*planner).noteToken},
+	fsm.KindObject: {mayLackKey: true, complete: (*planner).completeObject, checkReceiver: (*fitter).fitObject, doubt: objectDoubt},
 }
 
-func keyOwner(v *fsm.View, k *fsm.Key) owner {
-	return owner{Name: k.Metadata.Name, Created: k.Created, KeyRing: keyRing(v, k.Metadata.KeyRing)}
+func (p *planner) noteToken(r *fsm.VaultRecord) {
+	o, _ := tokenOwner(r)
+	p.tokens[r.ID] = slices.Compact(append(p.tokens[r.ID], o))
+}
+
+// objectDoubt names the token that gets a PKCS #11 object.
+func objectDoubt(it *item) string {
+	o := it.Owner
+	doubt := fmt.Sprintf("it goes to the token %q of %s", o.Name, o.Created.At.Time().UTC().Format(time.RFC3339))
+	if !o.LastReset.IsZero() {
+		doubt += ", which was reset since"
+	}
+	return doubt
 }
 
 // tokenOwner also reports whether the record is a token that can get objects.
