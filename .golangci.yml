@@ -40,7 +40,8 @@ linters:
         - fmt.Fprintln
     exhaustive:
       default-signifies-exhaustive: false
-      ignore-types: ^reflect\.Kind$ # it has 27 values
+      # The first has 27 values, and a service names only its own values of the second.
+      ignore-types: ^(reflect\.Kind|tumbler/fsm\.RecordKind)$
     nolintlint:
       require-explanation: true
       require-specific: true

@@ -63,7 +63,9 @@ func (w *testCluster) newRecord(kind RecordKind) *ChangeVaults {
 		r.RootKey = ID{1}
 	}
 	if r.IsDestroyed() {
-		r.KeyVersion, r.RootVersion, r.Terms = 1, r.RootKey, []Term{{1}}
+		v := w.view()
+		defer v.Close()
+		r.KeyVersion, r.RootVersion, r.Terms = 1, must(v.Key(r.RootKey)).Versions[0].ID, []Term{{1}}
 	}
 	return c
 }

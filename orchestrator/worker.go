@@ -276,8 +276,6 @@ func (d *distributor) workOn(ctx context.Context, j job) error {
 		return d.workOnKeystore(ctx, id)
 	case fsm.KindApproval:
 		return d.workOnApproval(ctx, id)
-	case fsm.KindTemplate, fsm.KindLease, fsm.KindToken, fsm.KindObject, fsm.KindSubkey,
-		fsm.KindKMIPAdapter, fsm.KindKMIPCertificate, fsm.KindKMIPObject:
 	}
 	return fmt.Errorf("a record of kind %d is due, but that kind has no work", stored.Kind)
 }

@@ -120,3 +120,11 @@ func (c *call) checkNoObjectsBelow(key fsm.Key, number uint32) error {
 			"the cluster moves all objects to the current version: try again in a minute", FormatID(object), FormatID(key.ID))
 	})
 }
+
+// entryName returns what an error calls a record of this kind.
+func entryName(kind fsm.RecordKind) string {
+	if kind == fsm.KindKMIPAdapter || kind == fsm.KindKMIPCertificate || kind == fsm.KindKMIPObject {
+		return "KMIP entry"
+	}
+	return "vault entry"
+}

@@ -127,20 +127,17 @@ func (c *Call) Audit(target fsm.ID, detail string) error {
 
 // Authenticate returns ErrRecordNotAuthentic unless every record has its correct tag.
 func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
-	if len(records) == 1 && (records[0].Kind == fsm.KindKMIPAdapter || records[0].Kind == fsm.KindKMIPCertificate) {
-		r := &records[0] // each operation of a client reads the same two, so they are worth the cache
+	if len(records) == 1 && records[0].Kind.Traits().IsReadOften {
+		r := &records[0] // it is worth the cache
 		isValid, err := c.call.isAuthentic(r.AuthenticatedData(), r.Tag)
 		if err == nil && !isValid {
-			err = ChangedOnDisk("KMIP entry", r.ID)
+			err = ChangedOnDisk(entryName(r.Kind), r.ID)
 		}
 		return TranslateError(err)
 	}
 	valid, err := c.call.checkTags(dataAndTags(records))
 	if i := slices.Index(valid, false); i >= 0 {
-		if records[i].Kind == fsm.KindKMIPObject {
-			return ChangedOnDisk("KMIP entry", records[i].ID)
-		}
-		return ChangedOnDisk("vault entry", records[i].ID)
+		return ChangedOnDisk(entryName(records[i].Kind), records[i].ID)
 	}
 	return TranslateError(err)
 }
