@@ -156,7 +156,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	if err := config.CheckOwner(os.Geteuid()); err != nil {
 		return nil, err
 	}
-	if n.sealer, err = config.newSealer(n.waitForTransit(ctx, log.Named("sealing"))); err != nil {
+	if n.sealer, err = config.newSealer(waitForTransit(ctx, n.systemd, log.Named("sealing"))); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(config.DataDir, 0o700); err != nil {

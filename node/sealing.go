@@ -145,10 +145,10 @@ func (c Config) newSealer(wait func(problem error) error) (*sealing.Sealer, erro
 
 // waitForTransit returns sealing.Transit.Wait for a node that starts. The transit engine may be
 // starting too.
-func (n *Node) waitForTransit(ctx context.Context, log hclog.Logger) func(error) error {
+func waitForTransit(ctx context.Context, systemd *systemdReporter, log hclog.Logger) func(error) error {
 	var logged time.Time
 	return func(problem error) error {
-		n.systemd.notify("", "waiting for the transit engine: "+problem.Error())
+		systemd.notify("", "waiting for the transit engine: "+problem.Error())
 		if time.Since(logged) > time.Minute {
 			logged = time.Now()
 			log.Warn("waiting for the transit engine, without which the crypto unit's file cannot be decrypted", "error", problem)

@@ -151,7 +151,7 @@ func TestSystemdLearnsWhyANodeWaits(t *testing.T) {
 	t.Setenv("NOTIFY_SOCKET", "notify")
 	stopped, stop := context.WithCancel(t.Context())
 	stop()
-	require.ErrorIs(t, new(Node).waitForTransit(stopped, hclog.NewNullLogger())(errors.New("connection refused")), context.Canceled)
+	require.ErrorIs(t, waitForTransit(stopped, new(systemdReporter), hclog.NewNullLogger())(errors.New("connection refused")), context.Canceled)
 	got := make([]byte, 100)
 	require.NoError(t, systemd.SetDeadline(time.Now().Add(time.Minute)))
 	size, _, err := systemd.ReadFrom(got)
