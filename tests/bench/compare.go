@@ -25,8 +25,8 @@ type comparison struct {
 	atLeast          float64       // a lower ratio of a figure in guarded is an error
 }
 
-// figures has results by their names. Those that end with "_per_second" or "_ratio" are better if
-// they are higher, and the others if they are lower.
+// figures has results by their names. Those that end with "_per_second" are better if they are
+// higher, and the others if they are lower.
 type figures map[string]float64
 
 // guarded are the figures that comparison.atLeast applies to. Percentiles and short times vary too
@@ -140,7 +140,7 @@ func (f figures) against(other figures) figures {
 		switch {
 		case own == 0 || other[name] == 0: // one of the programs lacks it
 		case name == stolenFigure:
-		case strings.HasSuffix(name, "_per_second") || strings.HasSuffix(name, "_ratio"):
+		case strings.HasSuffix(name, "_per_second"):
 			ratios[name] = own / other[name]
 		default:
 			ratios[name] = other[name] / own

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"tumbler/api/client"
@@ -34,7 +33,6 @@ type turnPart struct {
 // turnParts are the measurements of a turn. New keys come last, since the stores are busy for some
 // time after them.
 var turnParts = []turnPart{
-	{"idle", (*program).measureIdle},
 	{"wrap", (*program).measureWrap},
 	{"rotation", (*program).measureRotation},
 	{"clients", (*program).measureRotationWithClients},
@@ -113,7 +111,7 @@ func (p *program) processorsUsed(ctx context.Context, wait time.Duration) (float
 }
 
 // processorTime adds up the running times of the threads of all nodes. The times in /proc/PID/stat
-// are too coarse for an idle node.
+// are too coarse for short measurements.
 func (p *program) processorTime() (sum time.Duration) {
 	for _, n := range p.cluster.Nodes {
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", n.PID())) // the pattern is valid
@@ -141,46 +139,28 @@ func stolenTime() time.Duration {
 	return ticks * 10 * time.Millisecond
 }
 
-// measureIdle first waits until the members have compared their logs after the change of the
-// leader, with which a turn begins.
-func (p *program) measureIdle(ctx context.Context, f figures) (err error) {
-	if _, err = p.processorsUsed(ctx, 4*time.Second); err == nil {
-		f["idle_processors"], err = p.processorsUsed(ctx, 4*p.duration)
-	}
-	return err
-}
-
-// measureWrap lets a follower and the trivial handler take short turns.
+// measureWrap calls a follower, and takes the median of short rounds.
 func (p *program) measureWrap(ctx context.Context, f figures) error {
-	ctx, stop := context.WithCancel(ctx)
-	var servers sync.WaitGroup
-	defer servers.Wait()
-	defer stop()
-	poster, operations, err := p.operationsOn(ctx, p.cluster.Nodes[1:2])
+	operations, err := p.operationsOn(ctx, p.cluster.Nodes[1:2])
 	if err != nil {
 		return err
 	}
-	trivial, err := startTrivialHandler(ctx, poster, p.cluster.Dir, p.port, &servers)
-	var rounds []figures
-	for i := 0; err == nil && i <= int(p.duration/roundTime)/2*2; i++ {
-		wraps, wrapErr := measureRate(ctx, callers, roundTime, operations[0].do)
-		trivials, trivialErr := measureRate(ctx, callers, roundTime, trivial.do)
-		rounds = append(rounds, figures{"wrap_per_second": wraps, "wrap_to_trivial_ratio": wraps / trivials})
-		err = errors.Join(wrapErr, trivialErr)
+	rounds := make([]float64, p.duration/roundTime/2*2+1)
+	for i := range rounds {
+		if rounds[i], err = measureRate(ctx, callers, roundTime, operations[0].do); err != nil {
+			return err
+		}
 	}
-	for name, value := range medians(rounds) {
-		f[name] = value
-	}
-	return err
+	f["wrap_per_second"] = median(rounds)
+	return nil
 }
 
-func (p *program) operationsOn(ctx context.Context, nodes []*devcluster.Node) (*poster, []namedOperation, error) {
+func (p *program) operationsOn(ctx context.Context, nodes []*devcluster.Node) ([]namedOperation, error) {
 	poster, err := posterWithToken(ctx, p.cluster)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	operations, err := tumblerOperations(ctx, poster, nodes, p.keyIDs, "")
-	return poster, operations, err
+	return tumblerOperations(ctx, poster, nodes, p.keyIDs, "")
 }
 
 func (p *program) measureRotation(ctx context.Context, f figures) error {
@@ -212,7 +192,7 @@ func (p *program) measureRotationWithClients(ctx context.Context, f figures) err
 
 // measureCreate spreads the callers over the operational nodes. The lone caller uses the leader.
 func (p *program) measureCreate(ctx context.Context, f figures) error {
-	_, operations, err := p.operationsOn(ctx, p.cluster.Nodes[:operational])
+	operations, err := p.operationsOn(ctx, p.cluster.Nodes[:operational])
 	if err != nil {
 		return err
 	}
