@@ -30,7 +30,6 @@ type transport struct {
 	*raft.NetworkTransport // only sends
 	cluster                *Cluster
 	logger                 hclog.Logger
-	heartbeats             *heartbeatPacer
 	reminders              reminderPacer
 
 	messages         chan raft.RPC
@@ -65,7 +64,6 @@ var (
 
 func newTransport(c *Cluster, logger hclog.Logger) *transport {
 	t := &transport{cluster: c, logger: logger, messages: make(chan raft.RPC), done: make(chan struct{})}
-	t.heartbeats = newHeartbeatPacer(c.cfg.HeartbeatTimeout)
 	t.NetworkTransport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: dialOnlyLayer{newChanListener(c.Address()), c.dialRaft}, ServerAddressProvider: idAsAddress{},
 		Logger: logger, MaxPool: 4, Timeout: max(c.cfg.callTimeout, 10*time.Second), MsgpackUseNewTimeFormat: true,
@@ -302,15 +300,8 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 }
 
 // AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk. It delays
-// the messages of an idle leader, see heartbeatPacer and reminderPacer.
+// the messages of an idle leader, see reminderPacer.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, answer *raft.AppendEntriesResponse) error {
-	if delay := t.heartbeats.delay(id, request); delay > 0 {
-		select {
-		case <-time.After(delay):
-		case <-t.cluster.ctx.Done(): // Raft closes the transport only after this call has returned
-			return ErrShutdown
-		}
-	}
 	if t.reminders.wait(id, request, t.cluster.ctx.Done()) {
 		if term, isLeader := (readsAdapter{t.cluster}).Term(); !isLeader || term != request.Term {
 			return errNotLeader // the follower would take this node for its leader again
@@ -327,7 +318,6 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	err := t.NetworkTransport.AppendEntries(id, target, &message, answer)
 	t.reminders.noteAnswer(id, request, err == nil && answer.Success)
 	if err != nil {
-		t.heartbeats.noteFailure(id)
 		return err
 	}
 	if answer.Success {
