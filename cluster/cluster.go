@@ -297,7 +297,6 @@ func (c *Cluster) startRaft() error {
 		return !isLeader
 	}
 	c.transport = newTransport(c, logger)
-	c.raftStore.BeforeStore = c.transport.reminders.noteEntry
 	c.reads = c.newReads()
 	c.applier = &applier{fsm: c.cfg.FSM, onCommitted: c.log.NoteCommitted, onApplied: c.reads.Applied, lastApplied: c.lastApplied, onFatal: c.fail, onConfiguration: c.memberships.addCommitted}
 	c.applier.deliveredIndex.Store(c.snapshots.Newest().Index)

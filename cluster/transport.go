@@ -30,7 +30,6 @@ type transport struct {
 	*raft.NetworkTransport // only sends
 	cluster                *Cluster
 	logger                 hclog.Logger
-	reminders              reminderPacer
 
 	messages         chan raft.RPC
 	heartbeatHandler atomic.Pointer[func(raft.RPC)]
@@ -299,14 +298,8 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 	return t.checkTerm(id, answer.Term)
 }
 
-// AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk. It delays
-// the messages of an idle leader, see reminderPacer.
+// AppendEntries sends nothing while this node's disk hangs, see RaftStore.CheckDisk.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, answer *raft.AppendEntriesResponse) error {
-	if t.reminders.wait(id, request, t.cluster.ctx.Done()) {
-		if term, isLeader := (readsAdapter{t.cluster}).Term(); !isLeader || term != request.Term {
-			return errNotLeader // the follower would take this node for its leader again
-		}
-	}
 	if err := t.cluster.raftStore.CheckDisk(); err != nil {
 		return err
 	}
@@ -315,9 +308,7 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 		// Raft reads Leader only if the header has no address, and every sender sets that address.
 		message.Leader = digests //nolint:staticcheck // the deprecated field carries the digests
 	}
-	err := t.NetworkTransport.AppendEntries(id, target, &message, answer)
-	t.reminders.noteAnswer(id, request, err == nil && answer.Success)
-	if err != nil {
+	if err := t.NetworkTransport.AppendEntries(id, target, &message, answer); err != nil {
 		return err
 	}
 	if answer.Success {

@@ -31,6 +31,8 @@ type RaftStore struct {
 
 	// BeforeStore is called before entries are stored, with the index of the last one. Set it
 	// before Raft starts. Default: nothing.
+	//
+	// Deprecated: Tumbler does not set it. Wrap StoreLogs instead.
 	BeforeStore func(index uint64)
 
 	stable       raft.StableStore // Log.Bolt, except in tests
