@@ -28,7 +28,6 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
-	"tumbler/internal/beat"
 )
 
 // ErrUnwritable means that the audit log of this node cannot be written. The node retries every
@@ -152,10 +151,9 @@ func Open(config Config) *Log {
 // run calls tick every second, and the functions that ReplaceUnit sends, until Close.
 func (l *Log) run() {
 	defer close(l.done)
-	for next := beat.After(tickInterval); ; {
+	for ticks := time.Tick(tickInterval); ; {
 		select {
-		case now := <-next:
-			next = beat.After(tickInterval)
+		case now := <-ticks:
 			l.tick(now)
 		case replace := <-l.replacements:
 			l.mu.Lock()
@@ -172,7 +170,7 @@ func (l *Log) run() {
 func (l *Log) detectHangs(closing <-chan struct{}) {
 	for {
 		select {
-		case <-beat.After(tickInterval):
+		case <-time.After(tickInterval):
 		case <-closing:
 			return
 		}

@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-
-	"tumbler/internal/beat"
 )
 
 // Member describes a member of the cluster. Alive and LostLog are only hints.
@@ -206,7 +204,7 @@ const memberCheckInterval = time.Second
 // that the last comparison is never older than membershipTTL.
 func (c *Cluster) memberLoop() {
 	for changed := true; ; {
-		next := beat.After(memberCheckInterval)
+		next := time.After(memberCheckInterval)
 		if err := c.signSnapshotMembership(); err != nil {
 			c.fail(err)
 			return
@@ -257,7 +255,7 @@ func (c *Cluster) markLog() {
 // corrects the addresses of members that have moved.
 func (c *Cluster) reconnectLoop() {
 	for {
-		next := beat.After(memberCheckInterval)
+		next := time.After(memberCheckInterval)
 		c.joinMissingGossip()
 		c.followMoves()
 		select {

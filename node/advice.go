@@ -12,7 +12,6 @@ import (
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 )
 
 // The functions in this file say why a node does not serve, and what to do. Operators run the
@@ -165,7 +164,7 @@ func (n *Node) logNextSteps(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(nextStepInterval):
+		case <-time.After(nextStepInterval):
 		}
 		step := n.nextStep()
 		switch {

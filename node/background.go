@@ -6,7 +6,6 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"tumbler/internal/beat"
 	"tumbler/internal/service/findings"
 	"tumbler/quiet"
 )
@@ -30,7 +29,7 @@ func sleepUntilChange(ctx context.Context, changed <-chan struct{}, interval tim
 	case <-ctx.Done():
 		return false
 	case <-changed:
-	case <-beat.After(interval):
+	case <-time.After(interval):
 	}
 	return true
 }
@@ -47,8 +46,8 @@ func recount(ctx context.Context, log hclog.Logger, failure string, count func(c
 		if err := count(ctx); err != nil && ctx.Err() == nil {
 			log.Warn(failure, "error", err)
 		}
-		pause := min(100*time.Since(began), 10*time.Minute).Truncate(recountInterval)
-		if !sleep(ctx, pause+beat.Until(recountInterval)) {
+		pause := min(max(recountInterval, 100*time.Since(began)), 10*time.Minute)
+		if !sleep(ctx, pause) {
 			return
 		}
 	}
@@ -110,7 +109,7 @@ func (n *Node) watchProcessors(ctx context.Context) {
 // watchProgress lets package admin notice a rotation that stands still. It is no part of
 // leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
 func (n *Node) watchProgress(ctx context.Context) {
-	for sleep(ctx, beat.Until(time.Second)) {
+	for sleep(ctx, time.Second) {
 		leader, _ := n.cluster.Leader()
 		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
 		if err != nil && ctx.Err() == nil {

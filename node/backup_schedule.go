@@ -19,7 +19,6 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/remote/bucket"
 	"tumbler/node/internal/sealing"
 )
@@ -63,7 +62,7 @@ func (s *scheduledBackups) run(ctx context.Context) {
 
 // watchDisk keeps hasOneDisk up to date. Nobody waits for it, since a disk can hang.
 func (s *scheduledBackups) watchDisk(ctx context.Context) {
-	for ok := s.config.Sealing.Type == SealingKeyFile; ok; ok = sleep(ctx, beat.Until(recountInterval)) {
+	for ok := s.config.Sealing.Type == SealingKeyFile; ok; ok = sleep(ctx, recountInterval) {
 		var backups, key syscall.Stat_t
 		err := cmp.Or(syscall.Stat(s.config.Backup.To, &backups), syscall.Stat(s.config.Sealing.KeyFile, &key))
 		s.hasOneDisk.Store(err == nil && backups.Dev == key.Dev)

@@ -15,7 +15,6 @@ import (
 	"tumbler/certificate"
 	"tumbler/cluster"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/textfile"
 )
 
@@ -154,7 +153,7 @@ func (n *Node) watchCredentials(ctx context.Context) {
 		case <-n.hangup:
 			n.log.Info("received SIGHUP: checking for changed certificates and keys")
 			n.startCheck.requestCheck()
-		case <-beat.After(renewalCheckInterval):
+		case <-time.After(renewalCheckInterval):
 		}
 		n.closeRejected() // it loads changed certificates
 		if now := cluster.FileVersionOf(path); now != seen && n.config.Sealing.Type == SealingKeyFile {

@@ -8,7 +8,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/reconcile"
 )
 
@@ -31,7 +30,7 @@ func (l *leaderLoop) run(ctx context.Context) {
 		_, changed := l.store.Watch()
 		var next <-chan time.Time
 		if tasks != nil {
-			next = beat.After(checkInterval)
+			next = time.After(checkInterval)
 			if err := l.proposeNext(ctx, tasks); err != nil && ctx.Err() == nil {
 				l.log.Debug("the leader could not do all of its work, will try again", "error", err)
 			}

@@ -14,7 +14,6 @@ import (
 	"tumbler/cluster"
 	"tumbler/failpoint"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 )
 
 // admit decides on the leader whether a node may join, and uses up its token. sent has the token,
@@ -156,7 +155,7 @@ const removalCheckInterval = time.Second
 // watchRemoval stops the node if it was removed from the cluster.
 func (n *Node) watchRemoval(ctx context.Context) {
 	for ctx.Err() == nil {
-		next := beat.After(removalCheckInterval)
+		next := time.After(removalCheckInterval)
 		_, changed := n.store.Watch()
 		if err := n.checkRemoved(ctx); err != nil {
 			n.fail(err)

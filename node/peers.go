@@ -14,7 +14,6 @@ import (
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/installation"
 	"tumbler/node/internal/clock"
 )
@@ -92,7 +91,7 @@ type peerMonitor struct {
 // run checks the disk and asks the other members in each interval, until ctx ends.
 func (p *peerMonitor) run(ctx context.Context) {
 	for {
-		next := beat.After(peerInterval)
+		next := time.After(peerInterval)
 		p.disk.check()
 		p.askAll(ctx)
 		members := p.cluster.Members()

@@ -13,7 +13,6 @@ import (
 	"tumbler/cryptounit/order"
 	"tumbler/failpoint"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/proposal"
 	"tumbler/node/internal/clock"
 )
@@ -53,7 +52,7 @@ func (d proposalDriver) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-changed:
-		case <-beat.After(time.Second):
+		case <-time.After(time.Second):
 		}
 	}
 }

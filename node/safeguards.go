@@ -12,7 +12,6 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/operation/safeguard"
 	"tumbler/node/internal/auditsink"
 )
@@ -107,7 +106,7 @@ func (n *Node) setupReport(view *fsm.View) *client.NodeSetup {
 
 // recordSettings brings the settings of all members into the state, while this node is the leader.
 func (n *Node) recordSettings(ctx context.Context) {
-	for sleep(ctx, beat.Until(peerInterval)) {
+	for sleep(ctx, peerInterval) {
 		if !n.replica.isLeader() {
 			continue
 		}

@@ -8,7 +8,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
-	"tumbler/internal/beat"
 	"tumbler/node/internal/sealing"
 )
 
@@ -35,7 +34,7 @@ func (s *sealingToken) keepAlive(ctx context.Context, c Config, log hclog.Logger
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(startCheckInterval):
+		case <-time.After(startCheckInterval):
 		}
 	}
 }

@@ -14,7 +14,6 @@ import (
 	"tumbler/cluster"
 	"tumbler/failpoint"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/operation/standing"
 	"tumbler/node/internal/clock"
 	"tumbler/quiet"
@@ -39,7 +38,7 @@ type standingOrderDriver struct {
 func (d standingOrderDriver) run(ctx context.Context) {
 	log := quiet.New(d.log.Named("standing-order"), quiet.Retries)
 	var scheduler standing.Scheduler
-	for pause := time.Second; sleep(ctx, pause-time.Second+beat.Until(time.Second)); {
+	for pause := time.Second; sleep(ctx, pause); {
 		var err error
 		if !d.replica.isLeader() {
 			scheduler = standing.Scheduler{}

@@ -14,7 +14,6 @@ import (
 
 	"tumbler/cluster"
 	"tumbler/cryptounit"
-	"tumbler/internal/beat"
 	"tumbler/node/internal/sealing"
 )
 
@@ -192,7 +191,7 @@ func (s *startCheck) run(ctx context.Context, log hclog.Logger) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(startCheckInterval):
+		case <-time.After(startCheckInterval):
 		case <-s.wake:
 			s.opened = openResult{}
 		}

@@ -12,7 +12,6 @@ import (
 
 	"tumbler/cluster"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/salvage"
 )
 
@@ -52,7 +51,7 @@ func (s *storeCheck) run(ctx context.Context) {
 	s.log.Error("the store is damaged, so the node stops as soon as the other nodes can serve without it. "+
 		"If they are lost, run `tumbler cluster backup save --rescue` now", "error", err)
 	// Another node may have found damage at the same time, so wait for its next report.
-	for pause := 3 * peerInterval; sleep(ctx, pause); pause = beat.Until(recountInterval) {
+	for pause := 3 * peerInterval; sleep(ctx, pause); pause = recountInterval {
 		if s.othersCanServe() {
 			s.fail(err)
 			return

@@ -19,7 +19,6 @@ import (
 	"tumbler/cluster/storage"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/salvage"
 	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
@@ -54,7 +53,7 @@ func (s *systemdReporter) run(ctx context.Context, notReadyReason func() string)
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(statusInterval):
+		case <-time.After(statusInterval):
 		}
 	}
 }

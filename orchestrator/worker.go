@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"tumbler/fsm"
-	"tumbler/internal/beat"
 	"tumbler/kms"
 )
 
@@ -73,7 +72,7 @@ func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(idleInterval):
+		case <-time.After(idleInterval):
 		case <-s.wake:
 		}
 		if d.isQuiet(ctx) {

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
 	"tumbler/internal/retry"
@@ -110,7 +109,7 @@ func (k *chainKeeper) chainOf(place increment.Place, e entry) increment.Chain {
 // write saves the changes until ctx ends. It waits half of Config.NewKeysWithin between two
 // increments: a change that just misses one waits that long, and the other half is for writing.
 func (k *chainKeeper) write(ctx context.Context) {
-	for retry.Sleep(ctx, beat.Until(pollInterval)) {
+	for retry.Sleep(ctx, pollInterval) {
 		k.mu.Lock()
 		before, base := k.shown, k.newest()
 		k.claimed = increment.FolderOf(base.name)

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/beat"
 	"tumbler/internal/remote/bucket"
 	"tumbler/internal/retry"
 )
@@ -140,7 +139,7 @@ func (c *copier) run(ctx context.Context, recheck time.Duration) {
 	readAt := time.Now()
 	backoff := retry.Backoff{First: firstRetry, Longest: min(lastRetry, cmp.Or(c.config.NewKeysWithin/2, c.config.Every))}
 	for pause, failures := time.Duration(0), 0; retry.Sleep(ctx, pause); {
-		pause = beat.Until(pollInterval)
+		pause = pollInterval
 		if time.Since(readAt) > recheck { // the step reads the copies back once more
 			c.copied, readAt = nil, time.Now()
 		}

@@ -33,7 +33,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/backup"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
 	"tumbler/internal/retry"
@@ -243,7 +242,7 @@ func (s *Schedule) loop(ctx context.Context) {
 	var dir directory
 	var retryAt, extraAt time.Time // retryAt is zero unless the last attempt has failed
 	backoff := retry.Backoff{First: firstRetry, Longest: min(lastRetry, s.config.Every)}
-	for pause, failures := time.Duration(0), 0; retry.Sleep(ctx, pause); pause = beat.Until(pollInterval) {
+	for pause, failures := time.Duration(0), 0; retry.Sleep(ctx, pause); pause = pollInterval {
 		identity, ready := s.config.Node.Unit()
 		if identity != dir.unit || isGone(s.last) || isGone(s.lastRegular) || isGone(s.lastDamaged) { // also at the start, and after the unit was zeroized
 			dir = directory{path: s.config.Dir, unit: identity}

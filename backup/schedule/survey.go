@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"tumbler/backup"
-	"tumbler/internal/beat"
 	"tumbler/internal/format/increment"
 	"tumbler/internal/remote/bucket"
 	"tumbler/internal/retry"
@@ -87,7 +86,7 @@ func (k *chainKeeper) findings() (all []Finding, problem string) {
 // watch surveys the place from time to time, until ctx ends.
 func (k *chainKeeper) watch(ctx context.Context, recheck time.Duration) {
 	readAt, rivalsAt := time.Now(), time.Time{}
-	for retry.Sleep(ctx, beat.Until(pollInterval)) {
+	for retry.Sleep(ctx, pollInterval) {
 		interval := min(reviewRetry, recheck)
 		if found, _ := k.findings(); k.isBucket && !slices.ContainsFunc(found, Finding.isWarning) {
 			interval = min(tidyInterval, recheck)

@@ -7,8 +7,6 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 	"time"
-
-	"tumbler/internal/beat"
 )
 
 const (
@@ -42,7 +40,7 @@ func paceCollections(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-beat.After(time.Second):
+		case <-time.After(time.Second):
 		}
 		total, live := readHeap()
 		if next := gcPercent(total-allocated, live); next != percent { // a change stops all goroutines
