@@ -68,8 +68,7 @@ func (w *Meter) noteProbe(waited time.Duration) {
 // ProbeProcessors measures how long a request waits for a processor, while clients call. A call
 // cannot measure that itself: its time begins when it has one. So a timer of the kernel stands in
 // for a request. Go's runtime notices it in the same way as data on a connection, which is later
-// than its own timers. ProbeProcessors returns when isRotating reports false. Until then the
-// threads of the process have short time slices, so that requests wait less.
+// than its own timers. ProbeProcessors returns when isRotating reports false.
 func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) error {
 	if !isRotating() {
 		return nil
@@ -80,8 +79,6 @@ func (w *Meter) ProbeProcessors(ctx context.Context, isRotating func() bool) err
 	}
 	timer := os.NewFile(uintptr(fd), "timer")
 	defer timer.Close()
-	setTimeSlice(rotationSlice)
-	defer setTimeSlice(0)
 	for ctx.Err() == nil && isRotating() {
 		w.mu.Lock()
 		pause := window / 2
