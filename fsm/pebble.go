@@ -17,7 +17,6 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"tumbler/failpoint"
-	"tumbler/fsm/internal/compaction"
 	"tumbler/overload"
 )
 
@@ -34,7 +33,6 @@ const maxManifestSize = 32 << 10
 func (s *Store) options() *pebble.Options {
 	o := PebbleOptions(s.cache)
 	o.Logger, o.EventListener = pebbleLogger{s}, s.eventListener()
-	o.Experimental.CompactionScheduler = compaction.NewScheduler()
 	o.FS = s.pacer.FS(unsyncedCheckpointFS{s.config.FS})
 	if s.config.MaxOpenFiles > 0 {
 		o.MaxOpenFiles = s.config.MaxOpenFiles
