@@ -90,7 +90,7 @@ func run(ctx context.Context, i *command.Invocation) error {
 
 func runNode(ctx context.Context, i *command.Invocation, config node.Config) error {
 	tuneRuntime()
-	go paceCollections(ctx)
+	keepCollecting()
 	config.Maintenance, config.AcceptCopy = i.Bool("maintenance"), i.Bool("accept-copy")
 	i.RunsUntilStopped()
 	err := node.Run(ctx, config)
