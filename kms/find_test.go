@@ -166,17 +166,8 @@ func newDiskService(b *testing.B, now func() time.Time) (*kms.Service, kms.Calle
 	}
 	b.Cleanup(func() { store.Close() })
 	node := &diskNode{store, store.AppliedIndex()}
-	service, err := kms.New(kms.Config{
-		Proposer: node, Reader: node, Unit: cluster.Nodes[0].Unit, Auditor: discardAuditor{}, Now: now,
-	})
-	if err != nil {
-		b.Fatal(err)
-	}
-	token, err := service.IssueToken(b.Context(), cluster.APIKey, kms.Caller{})
-	if err != nil {
-		b.Fatal(err)
-	}
-	return service, kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(instance)}
+	service := cluster.Nodes[0].NewKMS(kms.Config{Proposer: node, Reader: node, Now: now})
+	return service, cluster.SignIn(b.Context(), service, cluster.APIKey)
 }
 
 // createMany creates n keys.

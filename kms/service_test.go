@@ -50,13 +50,9 @@ func newServiceWithoutCallers(t *testing.T, o testcluster.Options, config kms.Co
 	c := &testService{t: t, cluster: testcluster.New(t, o), auditLog: &auditLog{}, clock: &atomic.Int64{}}
 	c.clock.Store(time.Date(2026, 5, 4, 3, 2, 1, 0, time.UTC).UnixNano())
 	c.node = c.cluster.Nodes[0]
-	config.Proposer, config.Reader, config.Unit, config.Auditor = c.node, c.node, c.node.Unit, c.auditLog
 	c.cluster.Now = func() time.Time { return time.Unix(0, c.clock.Load()) }
-	config.Now = c.cluster.Now
-	var err error
-	if c.service, err = kms.New(config); err != nil {
-		t.Fatal(err)
-	}
+	config.Auditor = c.auditLog
+	c.service = c.node.NewKMS(config)
 	return c
 }
 
@@ -241,17 +237,9 @@ func (c *testService) registrations(caller kms.Caller, key string, o kms.Registr
 // BenchmarkWrap measures a wrap without the network.
 func BenchmarkWrap(b *testing.B) {
 	cluster := testcluster.New(b, testcluster.Options{})
-	node := cluster.Nodes[0]
-	service, err := kms.New(kms.Config{Proposer: node, Reader: node, Unit: node.Unit, Auditor: discardAuditor{}})
-	if err != nil {
-		b.Fatal(err)
-	}
+	service := cluster.Nodes[0].NewKMS(kms.Config{})
 	_, secret := cluster.NewAPIKey(fsm.Grant{Role: "Writer"})
-	token, err := service.IssueToken(b.Context(), secret, kms.Caller{})
-	if err != nil {
-		b.Fatal(err)
-	}
-	caller := kms.Caller{Token: token.AccessToken, Instance: kms.FormatID(instance)}
+	caller := cluster.SignIn(b.Context(), service, secret)
 	key, err := service.Create(b.Context(), caller, kms.NewKey{Name: "bench"})
 	if err != nil {
 		b.Fatal(err)
@@ -265,10 +253,6 @@ func BenchmarkWrap(b *testing.B) {
 		}
 	})
 }
-
-type discardAuditor struct{}
-
-func (discardAuditor) Record(context.Context, kms.Event) error { return nil }
 
 // auditLog is an audit log in memory.
 type auditLog struct {
