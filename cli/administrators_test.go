@@ -15,14 +15,14 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/tests/fixtures/level"
+	"tumbler/tests/testcluster"
 )
 
 // newThreeAdministratorCluster returns an instance with the administrators Alice, Bob and Carol.
 // Two of them must sign.
-func newThreeAdministratorCluster(t *testing.T) *fakeCluster {
+func newThreeAdministratorCluster(t *testing.T) *realCluster {
 	t.Helper()
-	f := newFakeCluster(t, 2, 1)
-	f.mustInit()
+	f := newInitializedCluster(t)
 	f.mustRun("", "tke", "sigkey-add", "--name", "Carol")
 	f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", "Carol")
 	return f
@@ -47,16 +47,12 @@ func TestALostAdministratorKeyIsReplaced(t *testing.T) {
 		t.Errorf("the administrators after Bob's key was replaced: %+v", after)
 	}
 	o := f.orders[len(f.orders)-1]
-	if o.Kind != order.ChangeAdministrators || len(o.Units) != 3 || o.CurrentPattern != f.pattern {
+	if o.Kind != order.ChangeAdministrators || len(o.Units) != 3 || o.CurrentPattern != f.pattern() {
 		t.Errorf("the last order: %+v", o)
 	}
 	// The workstation keeps every list of administrators, because an old receipt is checked with
 	// the list of its time.
-	id, err := order.ParseID(testInstance)
-	if err != nil {
-		t.Fatal(err)
-	}
-	kept, err := workstation.ReadAdministrators(f.workstationDir().AdministratorsFile(id))
+	kept, err := workstation.ReadAdministrators(f.workstationDir().AdministratorsFile(testcluster.InstanceID))
 	if err != nil || len(kept.List) != 3 || string(kept.List[2].Key) != string(after.List[2].Key) {
 		t.Errorf("the stored list of current administrators: %+v, %v", kept, err)
 	}
@@ -72,14 +68,14 @@ func TestALostAdministratorKeyIsReplaced(t *testing.T) {
 func TestThresholdsAreSet(t *testing.T) {
 	parallel(t)
 	f := newThreeAdministratorCluster(t)
-	f.units[2].alive = false // the crypto unit applies the new list when it is running again
+	f.Nodes[2].Unreachable.Set(os.ErrDeadlineExceeded) // the crypto unit applies the new list when it is running again
 	const late = "not complete: the cluster has accepted the order, but crypto unit 3 still has the previous administrators"
 	code, out, errs := f.run(t.Context(), "3\n1\n", "tke", "cryptounit-thrhld-set")
 	if code != command.ExitFailed || !strings.Contains(errs, late) {
 		t.Errorf("exit code %d: %s", code, errs)
 	}
 	f.mustFail(late, "3\n1\n", "tke", "cryptounit-thrhld-set")
-	f.units[2].alive = true
+	f.Nodes[2].Unreachable.Set(nil)
 	checkGolden(t, "cryptounit-thrhlds.txt", out+f.mustRun("", "tke", "cryptounit-thrhlds"))
 	if list := f.currentAdministrators(); list.SignatureThreshold != 3 || list.RevocationThreshold != 1 {
 		t.Errorf("the list with new thresholds: %+v", list)
@@ -223,18 +219,19 @@ func TestAPIKeySecretIsKeptIfTheKeyMayExist(t *testing.T) {
 // imprint mode, and that setting the thresholds, which ends it, does.
 func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 2, 1)
+	f := newRealCluster(t)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	for _, name := range []string{"Alice", "Bob", "Carol"} {
 		f.mustRun("", "tke", "sigkey-add", "--name", name)
 	}
 	delete(f.env, signing.EnvSigKeyPassword)
 	f.mustRun("", "tke", "cryptounit-rm", "--units", "2")
+	none := f.administratorsOf(1)
 	out := f.mustRun("1\n"+testPassword+"\n", "tke", "cryptounit-admin-add")
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", "2")
 	f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", "3")
-	if f.units[1].administrators != nil {
+	if f.administratorsOf(1) != none {
 		t.Error("a unit that is not selected was changed")
 	}
 	out += f.mustRun("", "tke", "cryptounit-admin-rm", "--administrator", "Carol", "--yes")
@@ -247,11 +244,7 @@ func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 	if list := f.currentAdministrators(); len(list.List) != 2 || list.SignatureThreshold != 2 || list.RevocationThreshold != 1 {
 		t.Errorf("the list after imprint mode: %+v", list)
 	}
-	id, err := order.ParseID(testInstance)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if kept, err := workstation.ReadAdministrators(f.workstationDir().AdministratorsFile(id)); err != nil || len(kept.List) != 2 {
+	if kept, err := workstation.ReadAdministrators(f.workstationDir().AdministratorsFile(testcluster.InstanceID)); err != nil || len(kept.List) != 2 {
 		t.Errorf("the stored list of administrators: %+v, %v", kept, err)
 	}
 	// The unit that was not selected gets the same administrators later.
@@ -262,7 +255,7 @@ func TestAdministratorsAreSetInImprintMode(t *testing.T) {
 	f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", "2")
 	f.mustRun("", "tke", "cryptounit-add", "--units", "1,3")
 	f.mustRun("", "tke", "cryptounit-thrhld-set", "--signature-threshold", "2", "--revocation-threshold", "1", "--keynum", "1,2")
-	if string(f.units[1].administrators) != string(f.units[0].administrators) {
+	if f.administratorsOf(1) != f.administratorsOf(0) {
 		t.Error("the units have different administrators")
 	}
 	if out := f.mustRun("", "tke", "cryptounit-compare"); !strings.Contains(out, "have the same") && !strings.Contains(out, "does not know its identity yet") {
@@ -294,7 +287,7 @@ func TestImprintModeRejects(t *testing.T) {
 			[]string{"KEYNUM 2, B", "is not an administrator"}, command.ExitFailed},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newFakeCluster(t, 1, 1)
+			f := newRealCluster(t)
 			f.env[signing.EnvSigKeyPassword] = testPassword
 			for _, name := range []string{"A", "B", "C", "D", "E", "F", "G", "H", "I"} {
 				f.mustRun("", "tke", "sigkey-add", "--name", name)
@@ -302,7 +295,7 @@ func TestImprintModeRejects(t *testing.T) {
 			for _, n := range append([]string{"1"}, tc.prepare...) {
 				f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", n)
 			}
-			before := string(f.units[0].administrators)
+			before := f.administratorsOf(0)
 			code, _, errs := f.run(t.Context(), "", append([]string{"tke"}, tc.args...)...)
 			for _, wantText := range tc.wantText {
 				if code != tc.code || !strings.Contains(errs, wantText) {
@@ -312,18 +305,18 @@ func TestImprintModeRejects(t *testing.T) {
 			if tc.code == command.ExitFailed && strings.HasPrefix(tc.wantText[0], "Return") && !strings.HasPrefix(errs, "FAILED\nError reported by EP11 crypto module.\nReturn code: ") {
 				t.Error(errs)
 			}
-			if string(f.units[0].administrators) != before || len(f.orders) != 0 {
+			if f.administratorsOf(0) != before || len(f.orders) != 0 {
 				t.Error("something was changed")
 			}
 		})
 	}
 }
 
-// TestInterruptedImprintChangeResumes checks that a command that changed one of two units only
+// TestInterruptedImprintChangeResumes checks that a command that changed two of three units only
 // changes the other one when it runs again.
 func TestInterruptedImprintChangeResumes(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
+	f := newRealCluster(t)
 	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.mustRun("", "tke", "sigkey-add", "--name", "Alice")
 	f.mustRun("", "tke", "cryptounit-rm", "--units", "2")
@@ -334,12 +327,12 @@ func TestInterruptedImprintChangeResumes(t *testing.T) {
 	f.mustRun("", "tke", "cryptounit-thrhld-set", "--signature-threshold", "1", "--revocation-threshold", "1", "--keynum", "1")
 	f.mustRun("", "tke", "cryptounit-add", "--units", "2")
 	f.mustRun("", "tke", "cryptounit-thrhld-set", "--signature-threshold", "1", "--revocation-threshold", "1", "--keynum", "1")
-	if string(f.units[0].administrators) != string(f.units[1].administrators) {
+	if f.administratorsOf(0) != f.administratorsOf(1) {
 		t.Error("the units have different administrators")
 	}
-	f.mustRun("", "tke", "cryptounit-rm", "--units", "1,2")
+	f.mustRun("", "tke", "cryptounit-rm", "--units", "1,2,3")
 	f.mustFail("no crypto unit is selected", "", "tke", "cryptounit-admin-add", "--administrator", "1")
 	f.mustRun("", "tke", "cryptounit-add", "--units", "1")
-	f.units[0].alive = false
+	f.Nodes[0].Unreachable.Set(os.ErrDeadlineExceeded)
 	f.mustFail("start its node", "", "tke", "cryptounit-admin-add", "--administrator", "1")
 }

@@ -109,12 +109,11 @@ func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
 		mustWrite(t, path, strings.Join(passwords, "\n")+"\n")
 		return path
 	}
-	f := newFakeCluster(t, 1, 1)
+	f := newRealCluster(t)
 	for _, name := range []string{"Alice", "Bob"} {
 		f.mustRun("", "tke", "sigkey-add", "--name", name, "--password-file", lines(name+" drifts past 4 lanterns"))
 	}
 	f.mustExit(command.ExitUsage, "--password-file cannot be used with --generate-password", "", "tke", "auto-init", "--signature-threshold", "1", "--revocation-threshold", "1", "--administrators", "2", "--yes", "--name", "Carol", "--name", "Dora", "--password-file", lines(testPassword, testPassword), "--generate-password")
-	f.rotation = client.RotationStatus{State: client.StateComplete}
 	f.mustRun("", "tke", "auto-init", "--signature-threshold", "1", "--revocation-threshold", "1", "--administrators", "2", "--yes",
 		"--keynum", "2,1", "--password-file", lines("Bob drifts past 4 lanterns", "Alice drifts past 4 lanterns"))
 
@@ -128,7 +127,7 @@ func TestPasswordFileLinesFollowTheOrderOfTheKeys(t *testing.T) {
 // question.
 func TestAutoInitAsksWhetherEveryAdministratorMustSign(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 2, 1)
+	f := newRealCluster(t)
 	flags := []string{"tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", "2", "--name", "Alice", "--name", "Bob", "--yes"}
 	code, out, errs := f.run(t.Context(), "", flags...)
 	if code != command.ExitUsage || !strings.Contains(out, "==> WARNING: Every administrator must sign.") || !strings.Contains(errs, "give --all-administrators-must-sign") {
@@ -208,10 +207,7 @@ func TestAutoMkRotateSignsAndWatches(t *testing.T) {
 
 func TestAutoMkRotateHoldsForASignature(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
-	f.mustInit()
-	f.rotation = newRotationStatus(1, client.StateRewrapped, 10, 10)
-	f.rotation.Order, f.rotation.Hold = nil, true
+	f := newInitializedCluster(t)
 	f.mustPrint("The rotation is waiting for approval", "", "tke", "auto-mk-rotate", "--hold")
 	if o := f.orders[len(f.orders)-1]; o.Activate != order.NeedsApproval || o.Policy != order.Restricted {
 		t.Errorf("the order: %+v", o)
@@ -294,19 +290,21 @@ func TestActivateSignsTheNewPattern(t *testing.T) {
 
 func TestCancelNamesTheOrder(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
-	f.mustInit()
-	f.setOpenOrder("rotate", client.StateRewrapping)
-	if code, _, _ := f.run(t.Context(), "n\n", "tke", "rotation", "cancel"); code != command.ExitFailed || len(f.orders) != 1 {
+	f := newInitializedCluster(t)
+	f.CreateKeys(1, 9, 32)
+	f.stopAt = client.StateRewrapping
+	f.mustRun("", "tke", "auto-mk-rotate", "--detach")
+	if code, _, _ := f.run(t.Context(), "n\n", "tke", "rotation", "cancel"); code != command.ExitFailed || len(f.orders) != 2 {
 		t.Errorf("exit code %d, %d orders", code, len(f.orders))
 	}
-	open := f.open
+	open := f.Rotation()
 	checkGolden(t, "rotation-cancel.txt", f.mustRun("y\n", "tke", "rotation", "cancel"))
 	o := f.orders[len(f.orders)-1]
-	if o.Kind != order.Cancel || o.Subject.Order.String() != open.Digest || o.Subject.OrderNumber != open.Number {
+	if o.Kind != order.Cancel || o.Subject.Order != open.Order || o.Subject.OrderNumber != open.Number {
 		t.Errorf("the order: %+v", o)
 	}
-	f.setOpenOrder("rotate", client.StateActivating)
+	f.stopAt = client.StateActivating
+	f.mustRun("", "tke", "auto-mk-rotate", "--detach")
 	f.mustFail("can no longer be cancelled", "", "tke", "rotation", "cancel", "--yes")
 }
 

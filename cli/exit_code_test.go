@@ -41,8 +41,7 @@ func TestAnotherRotationMustEndAsAsked(t *testing.T) {
 
 func TestACommandThatWritesNoOrderFails(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 2, 1)
-	f.mustInit()
+	f := newInitializedCluster(t)
 	path := filepath.Join(t.TempDir(), "x.order")
 	for _, args := range []string{"auto-recover", "cryptounit-mk-clrnew", "cryptounit-thrhld-set --signature-threshold 2 --revocation-threshold 2"} {
 		f.mustFail("nothing was written to "+path, "", append(strings.Fields("tke "+args), "--order", path)...)

@@ -14,7 +14,6 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/tke/ceremony"
-	"tumbler/cli/tke/signing"
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -22,6 +21,8 @@ import (
 
 // fakeCluster is a fakeNode with all crypto units of an instance. It checks the signatures that a
 // command makes, as crypto units do. The status of the rotation is what the test has set.
+// Use it for forged answers, for units that join or leave, and for fingerprints in golden files.
+// Otherwise use realCluster.
 type fakeCluster struct {
 	submitResponse func() any // if set, its result is the response to every order
 	*fakeNode
@@ -247,13 +248,11 @@ func (f *fakeCluster) applyOrder(o *order.Order) {
 // testPassword protects signature keys and key parts.
 const testPassword = "correct horse"
 
-// mustInit initializes the instance with the administrators Alice and Bob, who both must sign. The
-// workstation has their keys, and knows the units.
+// mustInit runs mustAutoInit, and gives the units a master key.
 func (f *fakeCluster) mustInit() {
 	f.t.Helper()
-	f.env[signing.EnvSigKeyPassword] = testPassword
 	f.rotation = client.RotationStatus{State: client.StateComplete}
-	f.mustRun("", "tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", "2", "--name", "Alice", "--name", "Bob", "--yes", "--all-administrators-must-sign")
+	f.mustAutoInit()
 	f.setMasterKey()
 	f.rotation = client.RotationStatus{}
 }

@@ -17,6 +17,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/tke/signing"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
@@ -156,6 +157,14 @@ func (f *fakeNode) workstationDir() *workstation.Dir {
 		f.t.Fatal(err)
 	}
 	return dir
+}
+
+// mustAutoInit initializes the instance with the administrators Alice and Bob, who both must sign.
+// The workstation has their keys, and knows the units.
+func (f *fakeNode) mustAutoInit() {
+	f.t.Helper()
+	f.env[signing.EnvSigKeyPassword] = testPassword
+	f.mustRun("", "tke", "auto-init", "--signature-threshold", "2", "--revocation-threshold", "2", "--administrators", "2", "--name", "Alice", "--name", "Bob", "--yes", "--all-administrators-must-sign")
 }
 
 // mustAddParts creates key parts with known values on the workstation.

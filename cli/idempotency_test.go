@@ -35,29 +35,34 @@ func (f *fakeNode) checkRepeatable(wantText string, args ...string) {
 func TestRepeatedCommandsSucceed(t *testing.T) {
 	level.CI(t)
 	parallel(t)
-	old := masterkey.PatternOf([]byte("old")).String()
+	c := newInitializedCluster(t)
+	check := func(args, wantText string) {
+		t.Helper()
+		c.checkRepeatable(wantText, strings.Fields("tke "+args)...)
+	}
+	check("auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 2 --name Alice --name Bob --yes", "is already initialized")
+	check("auto-recover", "nothing to recover")
+	old := c.pattern().String()
+	c.mustRun("", "tke", "auto-mk-rotate")
+	check("rotation activate", "Order 2 (rotate, complete) is already activated: nothing was signed.")
+	c.mustRun("", "tke", "auto-mk-rotate", "--hold")
+	check("rotation cancel --yes", "Order 3 (rotate, cancelled) is already cancelled: nothing was signed.")
+	check("retired-key destroy --yes "+old[:8], "the retired master key "+old+" was destroyed before")
+	check("cryptounit-thrhld-set --signature-threshold 1 --revocation-threshold 2", "already have these administrators and thresholds")
+}
+
+func TestRepeatedGrantsAndEnrollmentsSucceed(t *testing.T) {
+	level.CI(t)
+	parallel(t)
 	for name, tc := range map[string]struct {
 		prepare  func(*fakeCluster)
 		args     string
 		wantText string
 	}{
-		"auto-init":    {nil, "auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 2 --name Alice --name Bob --yes", "is already initialized"},
-		"apikey-add":   {nil, "apikey-add --name emergency --secret-out " + filepath.Join(t.TempDir(), "secret"), "exists already, and its secret is in"},
-		"auto-recover": {func(f *fakeCluster) { f.rotation = completedStatus("recover") }, "auto-recover", "nothing to recover"},
-		"thresholds":   {nil, "cryptounit-thrhld-set --signature-threshold 1 --revocation-threshold 2", "already have these administrators and thresholds"},
-		"enroll":       {func(f *fakeCluster) { f.addJoinedUnit(4, order.Recovery) }, "enroll --yes", "are already part of the instance"},
-		"enroll one":   {func(f *fakeCluster) { f.addJoinedUnit(4, order.Recovery) }, "enroll --units 4 --yes", "Crypto unit 4 is already part of the instance"},
-		"unenroll":     {nil, "unenroll --units 3 --yes", "Crypto unit 3 is no longer part of the instance"},
-		"activate what activated by itself": {func(f *fakeCluster) {
-			f.rotation = newRotationStatus(1, client.StateComplete, 1000, 1000)
-			f.rotation.Order.Number, f.rotation.PatternAfter = 2, f.pattern.String()
-		}, "rotation activate", "Order 2 (rotate, complete) is already activated: nothing was signed."},
-		"cancel": {func(f *fakeCluster) { f.setOpenOrder("rotate", client.StateRewrapped) }, "rotation cancel --yes", "Order 2 (rotate, cancelled) is already cancelled: nothing was signed."},
-		"destroy a retired key": {func(f *fakeCluster) {
-			f.retired = []client.RetiredKey{{Pattern: old, Units: []uint32{3}}}
-			f.rotation = completedStatus("rotate")
-			f.rotation.PatternBefore = old
-		}, "retired-key destroy --yes " + old[:8], "the retired master key " + old + " was destroyed before"},
+		"apikey-add": {nil, "apikey-add --name emergency --secret-out " + filepath.Join(t.TempDir(), "secret"), "exists already, and its secret is in"},
+		"enroll":     {func(f *fakeCluster) { f.addJoinedUnit(4, order.Recovery) }, "enroll --yes", "are already part of the instance"},
+		"enroll one": {func(f *fakeCluster) { f.addJoinedUnit(4, order.Recovery) }, "enroll --units 4 --yes", "Crypto unit 4 is already part of the instance"},
+		"unenroll":   {nil, "unenroll --units 3 --yes", "Crypto unit 3 is no longer part of the instance"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFakeCluster(t, 2, 1)

@@ -15,7 +15,7 @@ import (
 )
 
 // newAdministrator makes a signature key on a new workstation, and returns its public key.
-func (f *fakeCluster) newAdministrator(name string) (dir, line string) {
+func (f *fakeNode) newAdministrator(name string) (dir, line string) {
 	dir = f.t.TempDir()
 	f.mustRun("", "tke", "sigkey-add", "--name", name, "--files", dir)
 	return dir, regexp.MustCompile(`tumbler-admin\S+`).FindString(f.mustRun("", "tke", "sigkey-public", "--files", dir))

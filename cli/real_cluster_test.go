@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"tumbler/api/admin"
 	"tumbler/api/client"
 	"tumbler/audit/audittest"
@@ -74,6 +76,14 @@ func (m members) Members() (list []client.Member) {
 		list = append(list, m)
 	}
 	return list
+}
+
+// newInitializedCluster returns a cluster after mustAutoInit.
+func newInitializedCluster(t *testing.T) *realCluster {
+	t.Helper()
+	c := newRealCluster(t)
+	c.mustAutoInit()
+	return c
 }
 
 // newPartsCluster returns a cluster with administrators. It also has a master key and 9 other keys
@@ -184,6 +194,20 @@ func (c *realCluster) countHolders() (n int) {
 }
 
 func (c *realCluster) identity(node int) string { return c.Nodes[node].Unit.Status().Identity.String() }
+
+// administratorsOf returns the encoded administrators of a unit.
+func (c *realCluster) administratorsOf(node int) string {
+	c.t.Helper()
+	signed, err := c.Nodes[node].Unit.Report()
+	require.NoError(c.t, err)
+	statement, err := order.DecodeStatement(signed.Statement)
+	require.NoError(c.t, err)
+	return string(statement.Report.Administrators)
+}
+
+func (c *realCluster) currentAdministrators() order.Administrators {
+	return *mustDecodeAdministrators([]byte(c.administratorsOf(0)))
+}
 
 // work lets the cluster do all that it can.
 func (c *realCluster) work() {

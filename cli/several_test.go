@@ -83,7 +83,7 @@ func TestARefusedRenewalChangesNoCertificate(t *testing.T) {
 
 func TestARefusedNameCreatesNoSignatureKey(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 2, 1)
+	f := newRealCluster(t)
 	const args = "tke auto-init --yes --administrators 2 --signature-threshold 1 --revocation-threshold 1 --name Dora --name "
 	f.mustExit(command.ExitUsage, "30", "", strings.Fields(args+strings.Repeat("x", 99))...)
 	require.NotContains(t, f.mustRun("", "tke", "sigkeys"), "Dora")

@@ -288,7 +288,7 @@ func TestRestoreOrdersAreSignedOnAnotherWorkstation(t *testing.T) {
 
 // useSigningService starts a signing service with these keys, and writes the workstation's list of
 // keys.
-func (f *fakeCluster) useSigningService(list string, names ...string) *signingservice.Service {
+func (f *fakeNode) useSigningService(list string, names ...string) *signingservice.Service {
 	f.t.Helper()
 	s := signingservice.New(f.t, names...)
 	f.env[signservice.EnvURL], f.env[signservice.EnvCA] = s.URL, s.CAFile
@@ -303,13 +303,12 @@ func (f *fakeCluster) useSigningService(list string, names ...string) *signingse
 // that only a signing service has.
 func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
+	f := newRealCluster(t)
 	s := f.useSigningService(`[{"key":"alice-1","name":"Alice"},{"key":"bob","token":"token-for-bob"},{"key":"carol"}]`, "alice-1", "bob", "carol")
 	out := f.mustRun("", "tke", "sigkeys")
 	if !strings.Contains(out, "1        Alice         unknown without its token") || !strings.Contains(out, "2        bob           ") || !strings.Contains(out, "KEYNUM 1, 2, 3") {
 		t.Error(out)
 	}
-	f.rotation = client.RotationStatus{State: client.StateComplete}
 	out = f.mustRun("y\n2\n1\n2\ny\n1 2\ntoken-for-alice-1\n", "tke", "auto-init")
 	if !strings.Contains(out, "Enter the token for the signature key identified by:\nalice-1\n> ") || strings.Contains(out, "token-for") {
 		t.Error(out)
@@ -317,8 +316,6 @@ func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
 	if list := f.currentAdministrators(); len(list.List) != 2 || list.List[0].Name != "Alice" || list.List[1].Name != "bob" || list.SignatureThreshold != 2 {
 		t.Errorf("the administrators: %+v", list)
 	}
-	f.setMasterKey()
-	f.rotation = client.RotationStatus{}
 	f.env[signing.EnvSigKeyPassword+"_1"], f.env[signing.EnvSigKeyPassword+"_3"] = "token-for-alice-1", "token-for-carol"
 	f.mustRun("", "tke", "cryptounit-admin-add", "--administrator", "3")
 	if list := f.currentAdministrators(); len(list.List) != 3 || list.List[2].Name != "carol" {
@@ -344,7 +341,7 @@ func TestASigningServiceTakesThePlaceOfFiles(t *testing.T) {
 
 func TestReadableTokenFileCausesAWarning(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
+	f := newFakeNode(t)
 	f.useSigningService(`[{"key":"bob","token":"token-for-bob"}]`, "bob")
 	if err := os.Chmod(filepath.Join(f.env[workstation.EnvDir], signservice.KeysFile), 0o644); err != nil {
 		t.Fatal(err)

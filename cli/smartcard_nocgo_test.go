@@ -8,7 +8,7 @@ import (
 
 func TestCardErrorWithoutCgo(t *testing.T) {
 	parallel(t)
-	f := newFakeCluster(t, 1, 1)
+	f := newFakeNode(t)
 	f.mustFail("make cards", "", "tke", "sigkey-add", "--name", "Alice", "--card", "pkcs11:token=alice?module-path=/usr/lib/x.so")
 }
 

@@ -41,7 +41,7 @@ func edit(t *testing.T, dir, name, from, to string) {
 
 func TestSignatureKeysOnSmartCards(t *testing.T) {
 	cards := softhsm.New(t, "alice", "bob")
-	f := newFakeCluster(t, 2, 1)
+	f := newFakeNode(t)
 	out := f.mustRun("Alice A.\n"+softhsm.PIN+"\n", "tke", "sigkey-add", "--card", cards.URI("alice"))
 	f.env[signing.EnvCardPIN] = softhsm.PIN + "\n" // with the line end of a file
 	bob := "pkcs11:token=bob;object=Bob?module-path=" + cards.Module
