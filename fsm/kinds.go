@@ -33,15 +33,16 @@ const (
 //
 //	13: {name: "note", level: 12},
 //
-// The state then assumes that every revision of such a record has key material. Backups,
-// increments, rescues and intakes keep it, and it gets a new tag after a break-in. The tests in
-// kinds_test.go run for every row.
+// The state then assumes that such a record has key material. Backups, increments and rescues keep
+// its newest revision, and it gets a new tag after a break-in. An intake, and a node that sets keys
+// aside, look only for missing records: so new material belongs in a new record, not in a revision.
+// The tests in kinds_test.go run for every row.
 //
 // General code reads the columns, and never asks which kind a record has. The hooks are in the
 // file of the kind's service.
 var recordKinds = [math.MaxUint8 + 1]kindRow{
 	// Package orchestrator, and vaults.go.
-	KindVault:    {name: "vault", level: 1, key: ownKEK, sealing: noSealing, rescue: asCreated},
+	KindVault:    {name: "vault", level: 1, key: ownKEK, rescue: asCreated},
 	KindKeystore: {name: "keystore", level: 1, parent: KindVault, rescue: asCreated},
 	KindTemplate: {name: "template", level: 1, parent: KindVault, sealing: noSealing, rescue: asCreated},
 	KindManagedKey: {name: "managed key", level: 1, parent: KindVault,
@@ -110,8 +111,8 @@ type keyRule uint8
 
 const (
 	noKey keyRule = iota
-	// ownKEK is a key-encryption key, and one of Tumbler's own keys. Only the service can seal its
-	// values again after a cutover. Until it does, the old version stays and works, and
+	// ownKEK is one of Tumbler's own keys, for a kind without a parent. It seals the values of the
+	// record's children, but not its own. Only the service can seal them again after a cutover. Until it does, the old version stays and works, and
 	// Retirement.VaultsLeft counts it.
 	ownKEK
 	fixedKey        // a system internal key that never gets another version
@@ -128,8 +129,8 @@ func (k keyRule) class() Class {
 type sealingRule uint8
 
 const (
-	byNearestKEK sealingRule = iota // the record's own KEK, or else its parent's, or else none
-	byRecordKey                     // only for a kind without a parent
+	byParentKEK sealingRule = iota // or by none, if no parent has a KEK
+	byRecordKey                    // only for a kind without a parent
 	noSealing
 )
 
@@ -170,8 +171,9 @@ const (
 	noSpace                          // existing keys cannot be used without the record
 )
 
-// unknownKind is the row of every other number. The state stores no such record.
-var unknownKind = kindRow{rescue: noRescue}
+// unknownKind is the row of every other number. The state stores no such record. The level only
+// decides how it is rejected, which all releases must agree on.
+var unknownKind = kindRow{level: KMIPLevel, rescue: noRescue}
 
 func (k RecordKind) isKnown() bool { return recordKinds[k].name != "" }
 
@@ -197,10 +199,9 @@ func (k RecordKind) isRescued() bool      { return k.hasMaterial() || k.row().re
 func (k RecordKind) ownsKEK() bool        { return k.row().key == ownKEK }
 func (k RecordKind) needsKey() bool       { return k.row().key.class() == ClassSystem }
 func (k RecordKind) needsRecordKey() bool { return k.row().sealing == byRecordKey }
-func (k RecordKind) sealsItself() bool    { return k.row().sealing == byNearestKEK && k.ownsKEK() }
 
 func (k RecordKind) isSealedByParent() bool {
-	return k.row().sealing == byNearestKEK && !k.ownsKEK() && k.row().parent.ownsKEK()
+	return k.row().sealing == byParentKEK && k.row().parent.ownsKEK()
 }
 
 // Traits returns what Tumbler's other packages need to know about the kind. The fields of the

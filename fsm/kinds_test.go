@@ -1,6 +1,9 @@
 package fsm
 
 import (
+	"fmt"
+	"os"
+	"regexp"
 	"slices"
 	"testing"
 
@@ -29,6 +32,7 @@ func eachKind(t *testing.T, test func(*testing.T, *testCluster, *ChangeVaults, V
 	for _, kind := range kindsThat(RecordKind.isKnown) {
 		t.Run(kind.row().name, func(t *testing.T) {
 			require.Less(t, kind.row().parent, kind, "a rescue must take the parent first")
+			require.False(t, kind.row().parent != 0 && (kind.ownsKEK() || kind.needsRecordKey()), "own keys are only for kinds without a parent")
 			w := newInitializedCluster(t, 1)
 			w.store.config.KeepsChanges = true
 			w.store.config.ManagedKeyVersions = func(body []byte) int { return len(body) }
@@ -104,6 +108,15 @@ func TestEveryKindNeedsItsLevel(t *testing.T) {
 	})
 }
 
+// Nodes of one level must agree on the kinds that they store.
+func TestEveryKindHasTheLevelThatRecordsIt(t *testing.T) {
+	for _, kind := range kindsThat(RecordKind.isKnown) {
+		record := must(os.ReadFile(fmt.Sprintf("../tests/formats/testdata/level-%d.txt", kind.row().level)))
+		isRecorded := regexp.MustCompile(fmt.Sprintf(`(?m)^vault record / 2 / value %d\b`, kind)).Match(record)
+		require.True(t, isRecorded, "give kind %d the newest level, and run `go test ./tests/formats -update`", kind)
+	}
+}
+
 func TestEveryKindIsInIncrements(t *testing.T) {
 	eachKind(t, func(t *testing.T, w *testCluster, create *ChangeVaults, r VaultRecord) {
 		start := w.index
@@ -146,14 +159,11 @@ func TestEveryKindSurvivesARotationAfterABreakIn(t *testing.T) {
 
 		sealer := recordKeyID
 		switch {
-		case r.Kind.sealsItself():
-			sealer = r.ID
-			replace(sealer)
 		case r.Kind.isSealedByParent():
 			sealer = r.Vault
 			replace(sealer)
 		case !r.Kind.needsRecordKey():
-			require.Less(t, r.Kind, kindSafe, "a KEK seals by default")
+			require.NotEqual(t, kindInSafe, r.Kind, "the KEK of a parent seals by default")
 			return
 		}
 		remove, move := &RemoveOwnVersions{Key: sealer, Below: 2}, nextRevision(r)

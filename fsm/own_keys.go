@@ -175,16 +175,9 @@ func (v *View) RecordsUnderOldVersions(k *Key) (ids []ID, err error) {
 	return ids, err
 }
 
-// scanKeyUsers calls f for each vault record whose KeyVersion is a version of this key. It decodes
-// only the key's owner, and finds the others in the index of names: a vault can be too large to
-// decode in one log entry.
+// scanKeyUsers calls f for each vault record whose KeyVersion is a version of this key. It reads
+// only the index of names, since a vault can be too large to decode in one log entry.
 func scanKeyUsers(from reader, key ID, f func(record ID, version uint32)) (err error) {
-	var owner VaultRecord
-	if err := getRecord(from, dbKey(prefixVaultRecord, key[:]), &owner); err != nil && !errors.Is(err, ErrNotFound) {
-		return err
-	} else if owner.Kind.sealsItself() {
-		f(key, max(1, owner.KeyVersion))
-	}
 	usesKey, vault := RecordKind.isSealedByParent, key
 	if key == recordKeyID {
 		usesKey, vault = RecordKind.needsRecordKey, ID{}
@@ -221,8 +214,6 @@ func (t *tx) checkKeyVersion(r *VaultRecord) error {
 		return nil
 	case r.Kind.needsRecordKey():
 		id = recordKeyID
-	case r.Kind.sealsItself():
-		id = r.ID
 	case r.Kind.isSealedByParent():
 	case r.KeyVersion == 0:
 		return nil
@@ -230,9 +221,6 @@ func (t *tx) checkKeyVersion(r *VaultRecord) error {
 		return ErrInvalid.with("record %s cannot need a version of a key", r.ID)
 	}
 	k, err := t.key(id, 0)
-	if r.Kind.sealsItself() && errors.Is(err, ErrKeyNotFound) { // a new record brings its key
-		return nil
-	}
 	if _, found := k.Version(max(1, r.KeyVersion)); err == nil && !found {
 		err = ErrOwnKeyChanged.with("record %s needs version %d of key %s", r.ID, max(1, r.KeyVersion), id)
 	}
@@ -279,7 +267,7 @@ func (c *FinishReplacement) apply(t *tx) error {
 
 // countOldKEKs adds the records of a kind that still have an old KEK to r.VaultsLeft.
 func (t *tx) countOldKEKs(kind RecordKind, r *Retirement) error {
-	return scanPrefix(t.from, kindPrefix(kind), func(_, id []byte) (bool, error) {
+	return scanPrefix(t.from, namePrefix(kind, ID{}), func(_, id []byte) (bool, error) {
 		kek, err := t.key(idAtEnd(id), 0)
 		if err != nil || !slices.ContainsFunc(kek.Versions, r.Cutover.Exposes) {
 			return true, err

@@ -39,7 +39,9 @@ func (c *ChangeVaults) hasOldBlobs(now *Cluster) bool {
 
 func (c *ChangeVaults) levelOfContent() (level uint32) {
 	for i := range c.Put {
-		level = max(level, c.Put[i].Kind.row().level)
+		if kind := c.Put[i].Kind; kind != 0 {
+			level = max(level, kind.row().level)
+		}
 	}
 	return level
 }
@@ -123,7 +125,6 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 		(after.Vault == ID{}) != (row.parent == 0),
 		row.naming == nameIsID && after.Name != after.ID.String(),
 		!after.hasValidFields(),
-		isNew && after.Kind.sealsItself() && after.KeyVersion > 1,
 		!isNew && (before.Kind != after.Kind || before.Vault != after.Vault || before.RootKey != after.RootKey),
 		!isFirst && row.naming == nameIsChosen && (isRenamed || len(added) > 0): // two of them could take the same name
 		return ErrInvalid.with("record %s cannot be stored like this", after.ID)

@@ -194,6 +194,13 @@ func (f *finder) valuesOf(t types.Type) (values []value) {
 				values = append(values, value{o.Name(), o.Val()})
 			}
 		case *types.Var:
+			if d.name == "fsm.recordKinds" && nameOf(t.(*types.Named).Obj()) == "fsm.RecordKind" {
+				for _, row := range f.given[o][0].(*ast.CompositeLit).Elts {
+					if number, ok := row.(*ast.KeyValueExpr).Key.(*ast.BasicLit); ok { // a row needs no constant
+						values = append(values, value{"", f.Types[number].Value})
+					}
+				}
+			}
 			for _, e := range f.given[o] {
 				if call, ok := e.(*ast.CallExpr); ok && len(call.Args) > 0 {
 					if first, ok := call.Args[0].(*ast.BasicLit); ok && types.Identical(f.TypeOf(first), t) {
