@@ -31,7 +31,7 @@ func (n *Node) buildJobs() {
 		config: &n.config, log: n.log, unit: n.unit, store: n.store, cluster: n.cluster,
 		replica: n.replica, clock: n.clock, space: space,
 	}
-	n.backups = &scheduledBackups{
+	n.backups = &scheduledBackups{ // the schedule needs resealer and backupMaker
 		config: &n.config, replica: n.replica, schedule: n.newBackupSchedule(),
 	}
 	n.setAside = &setAsideKeys{log: n.log, store: n.store, cluster: n.cluster}

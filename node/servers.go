@@ -103,7 +103,9 @@ func (n *Node) apiHandler() (_ http.Handler, endWaits []func(), _ error) {
 		if err != nil {
 			return nil, nil, err
 		}
-		sites[i], endWaits = site, append(endWaits, end)
+		if sites[i] = site; end != nil {
+			endWaits = append(endWaits, end)
+		}
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get(client.HeaderRequireLeader) != "" && !n.followsLeader() {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -17,15 +18,21 @@ import (
 	"tumbler/kms"
 )
 
-// The tests of roles and teams go through rest.Routes, so they must apply to a node.
+// testedApart lists the actions whose routes package rest lacks. Each needs tests of its own for
+// roles and teams.
+var testedApart []kms.Action
+
+// The tests of roles and teams go through rest.Routes, so no route of a node may escape them.
 func TestANodeHasTheRoutesOfPackageRest(t *testing.T) {
 	var served []rest.Route
 	for _, p := range host.Protocols(newTestNode(t).services) {
 		for _, e := range p.Endpoints {
-			served = append(served, rest.Route{Method: e.Method, Path: e.Path, Action: e.Action, ActionsByBody: e.ActionsByBody})
+			if e.Action != "" && !slices.Contains(testedApart, e.Action) {
+				served = append(served, rest.Route{Method: e.Method, Path: e.Path, Action: e.Action, ActionsByBody: e.ActionsByBody})
+			}
 		}
 	}
-	require.Subset(t, served, rest.Routes())
+	require.ElementsMatch(t, served, rest.Routes())
 }
 
 func serviceWithRoute(path string) host.Service {

@@ -22,8 +22,9 @@ import (
 
 var errTestsFailed = errors.New("tests have failed")
 
-// realCluster is the suite whose nodes show how the goroutines of all packages work together.
-const realCluster = "tests/cluster"
+// testsOfOthers lists the packages whose tests run the goroutines of other packages: real nodes,
+// and the services that kms embeds.
+var testsOfOthers = []string{"tests/cluster", "kms"}
 
 // test runs `go test`, as the package comment says.
 func test(ctx context.Context, arguments []string) error {
@@ -45,7 +46,9 @@ func test(ctx context.Context, arguments []string) error {
 		return err
 	}
 	if *shared {
-		packages = slices.DeleteFunc(packages, func(p goPackage) bool { return p.path() != realCluster && !(p.isProduct() && p.sharesData()) })
+		packages = slices.DeleteFunc(packages, func(p goPackage) bool {
+			return !slices.Contains(testsOfOthers, p.path()) && !(p.isProduct() && p.sharesData())
+		})
 	}
 	goTest := []string{"test", "-json"}
 	if *after != "" {

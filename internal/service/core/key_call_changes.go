@@ -54,7 +54,8 @@ func (k KeyCall) NewMaterial(key fsm.ID, m *fsm.KeyMetadata, payload []byte) (cr
 
 // ProposeKey lets the crypto unit make the versions of a new key, and proposes the command that
 // build returns for them. build must admit the key, and also returns the command's field Tag. If
-// the master key or the settings of the instance change meanwhile, ProposeKey starts over.
+// the master key or the settings of the instance change meanwhile, ProposeKey starts over. The
+// caller must erase the material in versions.
 func (k KeyCall) ProposeKey(versions []cryptounit.KeySpec, build func([]fsm.Material) (fsm.KeyCommand, *fsm.AuthTag, error)) error {
 	return k.call.makeKeysAndPropose(versions, func(state fsm.ServiceState, blobs [][][]byte) (fsm.Command, error) {
 		made := make([]fsm.Material, len(versions))

@@ -82,12 +82,13 @@ type Site struct {
 	// Takes reports whether a request is for this site.
 	Takes func(*http.Request) bool
 	// Open returns the handler. A node that stops calls endWaits before it waits for running
-	// requests, to end those that would not end by themselves.
+	// requests, to end those that would not end by themselves. endWaits may be nil.
 	Open func() (handler http.Handler, endWaits func(), err error)
 }
 
 // A Port is a TCP port that belongs to one service. Its key in the configuration is "listen." and
-// the name of the service.
+// the name of the service: add and check it in node.Config. If its clients have certificates of
+// the cluster's CA, also name it in node.Node.closeRejected.
 type Port struct {
 	Number int // 0: the port stays closed
 	// Serve starts to accept connections, and returns at once. stop closes the port, and waits at

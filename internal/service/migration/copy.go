@@ -110,7 +110,8 @@ func (c call) checkCopy(want OldKey, create *fsm.CreateKey) error {
 	if err := c.CheckAliasesAreFree(want.Aliases); err != nil {
 		return err
 	}
-	_, _, err := c.AdmitKey(core.DefaultKeyRing, want.NewKey, fsm.Change{At: create.At, By: create.By}) // its own may be missing
+	// Only the policies matter here. The key's own key ring may not have been copied yet.
+	_, _, err := c.AdmitKey(core.DefaultKeyRing, want.NewKey, fsm.Change{At: create.At, By: create.By})
 	return err
 }
 
