@@ -57,7 +57,11 @@ func mustLoad(dir string) *apidiff.Module {
 	}
 	module := &apidiff.Module{Path: "tumbler"}
 	for _, p := range all {
+		adoptAliases(p.Types)
 		module.Packages = append(module.Packages, p.Types)
+	}
+	for p := range packages.Postorder(all) {
+		forgetFolder(p.Types)
 	}
 	return module
 }
