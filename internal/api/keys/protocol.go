@@ -36,6 +36,9 @@ type server struct {
 
 // Protocol returns the protocol for the keys of service, and for the PKCS #11 tokens of tokens.
 func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
+	if service == nil { // the endpoints are only listed, but a nil pointer has no embedded methods to bind
+		service = new(kms.Service)
+	}
 	s := &server{service, tokens, make(chan struct{}, overload.Processors())}
 	return &route.Protocol{
 		Prefix:       prefix,
