@@ -15,6 +15,7 @@ declare -A groups=(
   [cards]='softhsm2-util:softhsm2'
   [model]='spin:spin tcc:tcc'
   [alerts]='prometheus:prometheus'
+  [balancer]='/usr/sbin/haproxy:haproxy'
   [web]='chromium:chromium node:nodejs npm:npm'
   [network]='ip:iproute2'
   [test]='curl:curl fish:fish openssl:openssl swtpm:swtpm zsh:zsh'
@@ -48,7 +49,7 @@ install_packages() {
   # These packages would start servers, now and at each boot. The tests need only the programs, so
   # mask their units.
   for pair in prometheus:prometheus.service nginx-light:nginx.service openssh-server:ssh.service openssh-server:ssh.socket rsyslog:rsyslog.service \
-    ceph-mon:ceph{.target,-crash.service,-mon.target,-mon.service} ceph-osd:ceph-osd.target radosgw:{ceph-radosgw.target,radosgw.service}; do
+    haproxy:haproxy.service ceph-mon:ceph{.target,-crash.service,-mon.target,-mon.service} ceph-osd:ceph-osd.target radosgw:{ceph-radosgw.target,radosgw.service}; do
     case " ${missing[*]} " in *" ${pair%%:*} "*) mkdir -p /etc/systemd/system && ln -sf /dev/null "/etc/systemd/system/${pair##*:}" ;; esac
   done
   # Without systemd, only this file keeps a package from starting its server.

@@ -66,7 +66,7 @@ fuzz: ## run every fuzz test for FUZZTIME=10s each
 test-crashes: deps-c deps-cards test-programs
 	$(LONG) ./tests/cluster ./tests/kills ./tests/rotationmodes
 
-test-clusters: test-crashes deps-alerts deps-network deps-s3
+test-clusters: test-crashes deps-alerts deps-balancer deps-network deps-s3
 	$(LONG) ./tests/operations ./tests/e2e ./tests/alerts
 
 test-web: deps-c deps-cards deps-web deps-s3 test-programs
