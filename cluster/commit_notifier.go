@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"tumbler/internal/retry"
 )
 
 // commitNotice tells a follower which entry is committed. Without it, the follower would learn that
@@ -184,16 +186,14 @@ func (c *Cluster) notifyMember(number uint32, member *memberNotifier) {
 func (c *Cluster) sendCommitNotice(number uint32) {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.callTimeout)
 	defer cancel()
-	pause := commitNoticeRetryInterval
+	backoff, tries := retry.Backoff{First: commitNoticeRetryInterval, Longest: c.cfg.callTimeout}, 0
 	for notice := c.commitNotice(); notice.term != 0; notice = c.commitNotice() {
 		answer, err := c.calls.call(ctx, number, methodCommitted, notice.appendTo(nil))
 		if err != nil || !bytes.Equal(answer, lacksEntry) {
 			return // after an error, the member will learn it from Raft
 		}
-		select {
-		case <-time.After(pause - commitNoticeRetryInterval): // the member has waited too
-			pause *= 2
-		case <-ctx.Done():
+		tries++
+		if !retry.Sleep(ctx, backoff.Pause(tries)-backoff.First) { // the member has waited too
 			return
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"tumbler/backup/schedule"
 	"tumbler/cluster"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 	"tumbler/quiet"
 	"tumbler/rewrap"
 )
@@ -69,19 +70,20 @@ func (l *leaderLoop) leadCleanup(ctx context.Context, view *fsm.View) (err error
 func (c *cleaner) run(ctx context.Context) {
 	go c.countEarlierBackups(ctx) // not in c.work: the node must stop even if that disk hangs
 	log := quiet.New(c.log.Named("cleanup"), quiet.Retries)
-	for pause := checkInterval; sleep(ctx, pause); {
+	backoff := retry.Backoff{First: checkInterval, Longest: maxCleanupRetry}
+	for attempt := 1; retry.Sleep(ctx, backoff.Pause(attempt)); {
 		index, ok := c.waitForCleanup(ctx)
 		if !ok {
 			return
 		}
 		started := time.Now()
 		if err := c.cleanUp(ctx, index); err == nil {
-			pause = checkInterval
+			attempt = 1
 			c.problem.Store("")
 			log.Info("removed deleted and replaced keys from the files of this node",
 				"took", time.Since(started).Round(time.Millisecond).String())
 		} else if ctx.Err() == nil {
-			if pause = min(2*pause, maxCleanupRetry); pause > time.Second { // a snapshot can disturb an attempt
+			if attempt++; backoff.Pause(attempt) > time.Second { // a snapshot can disturb an attempt
 				c.problem.Store(err.Error())
 			}
 			log.Warn("cannot finish the clean-up, will try again", "error", err)

@@ -7,6 +7,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 )
 
 // withMaterial calls use with the blob of one version of a key. If the master key changes
@@ -41,17 +42,16 @@ func (c *call) currentBlob(key fsm.ID, version fsm.KeyVersion) (cryptounit.KeyBl
 // again, until Config.RetryTimeout is over.
 func (c *call) retryWithFreshView(step func() error) error {
 	start := time.Now()
-	for pause := time.Duration(0); ; pause = min(2*pause+time.Millisecond, 100*time.Millisecond) {
+	backoff := retry.Backoff{First: time.Millisecond, Longest: 100 * time.Millisecond}
+	for retries := 0; ; retries++ { // the first retry needs no pause
 		err := step()
 		if !isOutdated(err) {
 			return err
 		}
-		if pause > 0 && time.Since(start) > c.service.cfg.RetryTimeout {
+		if retries > 0 && time.Since(start) > c.service.cfg.RetryTimeout {
 			return TranslateError(err)
 		}
-		select {
-		case <-time.After(pause):
-		case <-c.ctx.Done():
+		if !retry.Sleep(c.ctx, backoff.Pause(retries)) {
 			return TranslateError(err)
 		}
 		if err := c.refresh(); err != nil {
