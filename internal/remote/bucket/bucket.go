@@ -86,7 +86,8 @@ const errForbidden = outbound.ForbiddenError("a bucket")
 // watched makes dial return a watchedConn, and resolve the names below localhost.
 func watched(dial outbound.Dial) outbound.Dial {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
-		// Such a name means this machine (RFC 6761, section 6.3), but not every resolver knows that.
+		// Such a name means this machine (RFC 6761, section 6.3), but not every resolver knows
+		// that.
 		if host, port, _ := net.SplitHostPort(address); strings.HasSuffix(host, ".localhost") {
 			address = net.JoinHostPort("localhost", port)
 		}
