@@ -12,6 +12,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 )
 
 // The functions in this file say why a node does not serve, and what to do. Operators run the
@@ -161,10 +162,8 @@ const nextStepInterval = time.Second
 func (n *Node) logNextSteps(ctx context.Context) {
 	var previous, logged string
 	for {
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, nextStepInterval) {
 			return
-		case <-time.After(nextStepInterval):
 		}
 		step := n.nextStep()
 		switch {

@@ -6,21 +6,12 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"tumbler/internal/retry"
 	"tumbler/internal/service/findings"
 	"tumbler/quiet"
 )
 
 // This file has the small loops that run beside a node's main work.
-
-// sleep waits for some time, and returns false if ctx ends before.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
 
 // sleepUntilChange waits until changed is closed, and at most for interval. It returns false if ctx
 // ends before.
@@ -47,7 +38,7 @@ func recount(ctx context.Context, log hclog.Logger, failure string, count func(c
 			log.Warn(failure, "error", err)
 		}
 		pause := min(max(recountInterval, 100*time.Since(began)), 10*time.Minute)
-		if !sleep(ctx, pause) {
+		if !retry.Sleep(ctx, pause) {
 			return
 		}
 	}
@@ -109,7 +100,7 @@ func (n *Node) watchProcessors(ctx context.Context) {
 // watchProgress lets package admin notice a rotation that stands still. It is no part of
 // leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
 func (n *Node) watchProgress(ctx context.Context) {
-	for sleep(ctx, time.Second) {
+	for retry.Sleep(ctx, time.Second) {
 		leader, _ := n.cluster.Leader()
 		err := n.administration.CheckProgress(ctx, leader == n.config.Number)
 		if err != nil && ctx.Err() == nil {

@@ -20,6 +20,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/remote/bucket"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/sealing"
 )
 
@@ -62,7 +63,7 @@ func (s *scheduledBackups) run(ctx context.Context) {
 
 // watchDisk keeps hasOneDisk up to date. Nobody waits for it, since a disk can hang.
 func (s *scheduledBackups) watchDisk(ctx context.Context) {
-	for ok := s.config.Sealing.Type == SealingKeyFile; ok; ok = sleep(ctx, recountInterval) {
+	for ok := s.config.Sealing.Type == SealingKeyFile; ok; ok = retry.Sleep(ctx, recountInterval) {
 		var backups, key syscall.Stat_t
 		err := cmp.Or(syscall.Stat(s.config.Backup.To, &backups), syscall.Stat(s.config.Sealing.KeyFile, &key))
 		s.hasOneDisk.Store(err == nil && backups.Dev == key.Dev)

@@ -115,7 +115,7 @@ func (c *cleaner) cleanUp(ctx context.Context, index uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.work.Go(func() {
-		for sleep(ctx, checkInterval) {
+		for retry.Sleep(ctx, checkInterval) {
 			_, _ = c.backpressure(ctx) // slows the compactions down while clients wait
 		}
 	})
@@ -144,7 +144,7 @@ func (c *cleaner) cleanLog(ctx context.Context, index uint64) error {
 	waiting, cancel := context.WithTimeout(ctx, followerTimeout)
 	defer cancel()
 	for slices.ContainsFunc(c.peers.allReports(), isBehind) {
-		if !sleep(waiting, checkInterval) {
+		if !retry.Sleep(waiting, checkInterval) {
 			break
 		}
 	}

@@ -24,6 +24,7 @@ import (
 	"tumbler/durable"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/retry"
 	"tumbler/kms"
 	"tumbler/node/internal/clock"
 )
@@ -121,7 +122,7 @@ func (j *joiner) planJoin(in client.JoinPlan) error {
 
 // run calls followJoinPlan at the start, and until the node is a member.
 func (j *joiner) run(ctx context.Context) {
-	for j.followJoinPlan(ctx); !j.caughtUp.Load() && sleep(ctx, joinRetryInterval); {
+	for j.followJoinPlan(ctx); !j.caughtUp.Load() && retry.Sleep(ctx, joinRetryInterval); {
 		if j.plan.Load() != nil {
 			j.followJoinPlan(ctx)
 		}
@@ -162,10 +163,8 @@ func (j *joiner) followJoinPlan(ctx context.Context) {
 		if previous := j.problem.Swap(problem); *previous != *problem && ctx.Err() == nil {
 			j.log.Warn("the node is not a member yet, and keeps trying", "reason", problem.reason)
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, joinRetryInterval) {
 			return
-		case <-time.After(joinRetryInterval):
 		}
 	}
 	if err := errors.Join(failpoint.Step("join-plan-removal", func() error { return os.Remove(path) }), syncDir(j.config.DataDir)); err != nil {
@@ -265,10 +264,8 @@ func (j *joiner) joinUnlessStalled(ctx context.Context, address, token string) e
 	go func() {
 		var last cluster.JoinProgress
 		for {
-			select {
-			case <-ctx.Done():
+			if !retry.Sleep(ctx, joinStallTimeout) {
 				return
-			case <-time.After(joinStallTimeout):
 			}
 			now, _ := j.cluster.JoinProgress()
 			if now.Received == last.Received && now.LastIndex == last.LastIndex {

@@ -15,6 +15,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/installation"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/clock"
 )
 
@@ -291,10 +292,8 @@ func (p *peerMonitor) waitForTime(ctx context.Context) error {
 		if p.askAll(ctx); !p.clock.ReliableNow().IsZero() {
 			break
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, firstTimeInterval) {
 			return fmt.Errorf("%w: %w", errTimeUnknown, ctx.Err())
-		case <-time.After(firstTimeInterval):
 		}
 	}
 	return nil

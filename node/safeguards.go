@@ -13,6 +13,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/fsm"
 	"tumbler/internal/operation/safeguard"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/auditsink"
 )
 
@@ -106,7 +107,7 @@ func (n *Node) setupReport(view *fsm.View) *client.NodeSetup {
 
 // recordSettings brings the settings of all members into the state, while this node is the leader.
 func (n *Node) recordSettings(ctx context.Context) {
-	for sleep(ctx, peerInterval) {
+	for retry.Sleep(ctx, peerInterval) {
 		if !n.replica.isLeader() {
 			continue
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"tumbler/cluster"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/sealing"
 )
 
@@ -31,10 +32,8 @@ type sealingToken struct {
 func (s *sealingToken) keepAlive(ctx context.Context, c Config, log hclog.Logger) {
 	for {
 		s.renewIfDue(c, time.Now(), log)
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, startCheckInterval) {
 			return
-		case <-time.After(startCheckInterval):
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"tumbler/api/admin"
 	"tumbler/api/rest"
 	"tumbler/internal/api/transit"
+	"tumbler/internal/retry"
 	"tumbler/internal/service/host"
 	"tumbler/keystore/endpoint"
 	"tumbler/kms"
@@ -70,7 +71,7 @@ func loopsOf(services []host.Service, isLeader func() bool) (loops []host.Loop) 
 		loops = append(loops, s.Loops...)
 		for _, job := range s.LeaderJobs {
 			loops = append(loops, func(ctx context.Context) {
-				for sleep(ctx, job.Pause) {
+				for retry.Sleep(ctx, job.Pause) {
 					if isLeader() {
 						job.Do(ctx)
 					}

@@ -15,6 +15,7 @@ import (
 	"tumbler/failpoint"
 	"tumbler/fsm"
 	"tumbler/internal/operation/standing"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/clock"
 	"tumbler/quiet"
 )
@@ -38,7 +39,8 @@ type standingOrderDriver struct {
 func (d standingOrderDriver) run(ctx context.Context) {
 	log := quiet.New(d.log.Named("standing-order"), quiet.Retries)
 	var scheduler standing.Scheduler
-	for pause := time.Second; sleep(ctx, pause); {
+	backoff := retry.Backoff{First: time.Second, Longest: time.Minute}
+	for attempt := 1; retry.Sleep(ctx, backoff.Pause(attempt)); {
 		var err error
 		if !d.replica.isLeader() {
 			scheduler = standing.Scheduler{}
@@ -52,10 +54,10 @@ func (d standingOrderDriver) run(ctx context.Context) {
 			err = nil // the check is cheap, so the pause stays short
 		}
 		if err == nil || ctx.Err() != nil {
-			pause = time.Second
+			attempt = 1
 			continue
 		}
-		pause = min(2*pause, time.Minute) // each attempt puts the reports of all units into the log
+		attempt++ // back off, since each attempt puts the reports of all units into the log
 		log.Warn("cannot do what the standing order asks for, will try again", "error", err)
 	}
 }

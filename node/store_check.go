@@ -13,6 +13,7 @@ import (
 	"tumbler/cluster"
 	"tumbler/fsm"
 	"tumbler/internal/format/salvage"
+	"tumbler/internal/retry"
 )
 
 const (
@@ -42,7 +43,7 @@ func (s *storeCheck) run(ctx context.Context) {
 		if err != nil && ctx.Err() == nil {
 			s.log.Warn("cannot check the files of the store, will try again", "error", err)
 		}
-		if !sleep(ctx, pause) {
+		if !retry.Sleep(ctx, pause) {
 			return
 		}
 		err = s.checkTables(ctx)
@@ -51,7 +52,7 @@ func (s *storeCheck) run(ctx context.Context) {
 	s.log.Error("the store is damaged, so the node stops as soon as the other nodes can serve without it. "+
 		"If they are lost, run `tumbler cluster backup save --rescue` now", "error", err)
 	// Another node may have found damage at the same time, so wait for its next report.
-	for pause := 3 * peerInterval; sleep(ctx, pause); pause = recountInterval {
+	for pause := 3 * peerInterval; retry.Sleep(ctx, pause); pause = recountInterval {
 		if s.othersCanServe() {
 			s.fail(err)
 			return
@@ -63,7 +64,7 @@ func (s *storeCheck) checkTables(ctx context.Context) error {
 	paths, err := s.store.TableFiles()
 	for _, path := range paths {
 		size, err := salvage.CheckTable(path)
-		if err != nil && sleep(ctx, time.Second) { // a disk can fail to read once
+		if err != nil && retry.Sleep(ctx, time.Second) { // a disk can fail to read once
 			size, err = salvage.CheckTable(path)
 		}
 		if err != nil {
@@ -71,7 +72,7 @@ func (s *storeCheck) checkTables(ctx context.Context) error {
 				return err
 			}
 		}
-		if !sleep(ctx, time.Duration(size)*time.Second/storeCheckRate) {
+		if !retry.Sleep(ctx, time.Duration(size)*time.Second/storeCheckRate) {
 			return ctx.Err()
 		}
 	}

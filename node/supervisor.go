@@ -20,6 +20,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/fsm"
 	"tumbler/internal/format/salvage"
+	"tumbler/internal/retry"
 	"tumbler/node/internal/sealing"
 	"tumbler/reconcile"
 )
@@ -50,10 +51,8 @@ func (s *systemdReporter) run(ctx context.Context, notReadyReason func() string)
 			return
 		}
 		shown = status
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, statusInterval) {
 			return
-		case <-time.After(statusInterval):
 		}
 	}
 }
