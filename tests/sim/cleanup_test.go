@@ -27,8 +27,8 @@ var cleanupSeeds = flag.Uint64("cleanup-seeds", 3, "number of clusters in TestCl
 
 // TestCleanupWithFaults checks rules 57 to 59 of docs/design/protocol.md. A follower with real
 // files gets the log of a simulated cluster. It lags, installs snapshots, and crashes during
-// clean-ups. The test calls store, log and snapshots in the order of node.cleaner.cleanUp, which needs
-// a real Raft.
+// clean-ups. The test calls store, log and snapshots in the order of node.cleaner.cleanUp, which
+// needs a real Raft.
 func TestCleanupWithFaults(t *testing.T) {
 	level.CI(t)
 	level.WithoutRace(t)

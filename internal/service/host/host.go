@@ -35,8 +35,8 @@ type Node struct {
 	// IsPractice reports whether the cluster was restored for practice. Such a cluster has real
 	// credentials, and must not change other systems.
 	IsPractice func() bool
-	// BeginOwnCall begins an entry in the audit log for something that no client has asked for. name
-	// says on whose behalf. EndOwnCall ends the entry.
+	// BeginOwnCall begins an entry in the audit log for something that no client has asked for.
+	// name says on whose behalf. EndOwnCall ends the entry.
 	BeginOwnCall func(action, name string) *audit.Call
 
 	// A Port or a Site must audit, limit and count its calls itself. Endpoints need none of these.
