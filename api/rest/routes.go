@@ -33,7 +33,7 @@ func SignInPaths() []string { return append(TokenPaths(), transit.LoginPaths()..
 
 // described returns the protocols without their services. Use them only to list endpoints and to
 // rewrite requests: their handlers cannot run.
-var described = sync.OnceValue(func() route.Protocols { return mount(Config{}) })
+var described = sync.OnceValue(func() route.Protocols { return mount(Config{Service: new(kms.Service)}) })
 
 // Route is an endpoint that needs a role.
 type Route struct {

@@ -55,7 +55,7 @@ type Config struct {
 type Server struct{ serve http.HandlerFunc }
 
 // mount returns the protocols of the services that a Config names. A node mounts those of its own
-// list, in node/services.go. mount calls none of the services in c, so they may be nil.
+// list, in node/services.go. mount calls none of the services in c, so they may be empty.
 func mount(c Config) route.Protocols {
 	v2 := keys.Protocol(c.Service, c.EP11)
 	v2.Endpoints = append(v2.Endpoints, keys.KMIPEndpoints(c.Service, c.KMIPAddress)...)

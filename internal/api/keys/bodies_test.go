@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"tumbler/internal/service/route/routetest"
+	"tumbler/kms"
 )
 
 const (
@@ -30,7 +31,7 @@ func FuzzBodies(f *testing.F) {
 	} {
 		f.Add(body)
 	}
-	p := Protocol(nil, nil)
+	p := Protocol(new(kms.Service), nil)
 	f.Fuzz(func(t *testing.T, body string) {
 		routetest.CheckRoundTrip[createKeyRequest](t, p, body)
 		routetest.CheckRoundTrip[bulkCreateRequest](t, p, body)
