@@ -52,6 +52,7 @@ type distributor struct {
 	*Service
 	connections
 	finished      turnQueue
+	quiet         quietState                // see isQuiet
 	leaseRevision uint64                    // the revision of the lease that this node has written last
 	turns         chan struct{}             // has a value for each key that has its turn
 	dueTurns      atomic.Int64              // how many turns run that are not part of a sync of all keys
@@ -74,11 +75,38 @@ func (s *Service) Run(ctx context.Context, mayWork func() bool) {
 		case <-time.After(idleInterval):
 		case <-s.wake:
 		}
+		if d.isQuiet(ctx) {
+			continue
+		}
 		urgent, _ := d.dueRecords(ctx, true, 1)
 		if due, _ := d.dueRecords(ctx, false, 1); len(urgent)+len(due) > 0 && mayWork() {
 			d.workWithLease(ctx, mayWork)
 		}
 	}
+}
+
+// quietState says that no record in the state at this index is due until this time.
+type quietState struct {
+	index uint64
+	until fsm.Time
+}
+
+// isQuiet reports whether it is certain that no record is due. While the state stays the same and
+// nothing is due soon, it reads the store only once a minute.
+func (d *distributor) isQuiet(ctx context.Context) (quiet bool) {
+	_ = d.own(ctx, false, func(c *call) error { // after an error, quiet is false
+		index, now := c.View().VisibleIndex(), c.now()
+		if quiet = index == d.quiet.index && now < d.quiet.until; quiet {
+			return nil
+		}
+		until := now + fsm.Time(time.Minute)
+		soon, err := c.View().DueVaultRecords(0, until, 1)
+		if quiet = err == nil && len(soon) == 0; quiet {
+			d.quiet = quietState{index, until}
+		}
+		return err
+	})
+	return quiet
 }
 
 func (d *distributor) dueRecords(ctx context.Context, isUrgent bool, limit int) (ids []fsm.ID, err error) {
