@@ -8,7 +8,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 )
 
 // checkRevocationSignature returns an error unless the owner of the certificate, a CA of this node,

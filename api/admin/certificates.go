@@ -12,7 +12,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 	"tumbler/overload"
 )
 

@@ -11,7 +11,7 @@ import (
 	"tumbler/cryptounit/masterkey"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 	"tumbler/overload"
 )
 

@@ -29,9 +29,10 @@ func tuneRuntime() {
 // keepCollecting makes Go collect garbage at least every two minutes, even with GOGC=off. Only a
 // garbage collection erases the keys that calls have left on the heap.
 func keepCollecting() {
-	chosen := debug.SetGCPercent(almostOff)
-	if chosen >= 0 {
-		debug.SetGCPercent(chosen)
+	if os.Getenv("GOGC") != "" {
+		if chosen := debug.SetGCPercent(almostOff); chosen >= 0 {
+			debug.SetGCPercent(chosen)
+		}
 	}
 	runtime.GC() // Go counts the two minutes only after a first garbage collection
 }

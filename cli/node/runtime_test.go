@@ -8,12 +8,14 @@ import (
 )
 
 func TestGOGCOfTheEnvironmentStays(t *testing.T) {
+	t.Setenv("GOGC", "50")
 	defer debug.SetGCPercent(debug.SetGCPercent(50))
 	keepCollecting()
 	require.Equal(t, 50, debug.SetGCPercent(50))
 }
 
 func TestGOGCOffDoesNotStopTheErasureOfKeys(t *testing.T) {
+	t.Setenv("GOGC", "off")
 	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // as Go does at its start with GOGC=off
 	var before, after debug.GCStats
 	debug.ReadGCStats(&before)

@@ -20,7 +20,7 @@ import (
 	"tumbler/cli/tke/signrequest"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 	"tumbler/internal/textfile"
 )
 

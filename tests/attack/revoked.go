@@ -20,7 +20,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 )
 
 // keptConnection is a connection of HTTP/1.1 that is never replaced by a new one.

@@ -231,8 +231,7 @@ type permission struct {
 	scope Scope
 }
 
-// Scope says for which resource a caller must have a role, so that the role allows an action. Its
-// text is for docs/reference/access.md.
+// Scope says for which resource a caller must have a role, so that the role allows an action.
 type Scope string
 
 // The most restrictive scope comes first.

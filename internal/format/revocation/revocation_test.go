@@ -19,7 +19,7 @@ import (
 	"tumbler/certificate"
 	"tumbler/cryptounit/cryptounittest"
 	"tumbler/cryptounit/order"
-	"tumbler/internal/operation/revocation"
+	"tumbler/internal/format/revocation"
 )
 
 func must[T any](v T, err error) T {
