@@ -3,6 +3,7 @@ package kms_test
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"path/filepath"
@@ -191,12 +192,14 @@ func BenchmarkCreateMany(b *testing.B) {
 	createMany(b, service, caller, b.N, func() kms.NewKey { return kms.NewKey{Name: fmt.Sprintf("Tenant %06d", rand.IntN(1e6))} })
 }
 
+var findKeys = flag.Int("find-keys", 1_000_000, "keys for BenchmarkFind, at least 20,000")
+
 // BenchmarkFind measures pages of Find with a million keys on disk: a third of them expire, one in
 // 100 has expired, one in 10 has an alias, and one in 1,000 is deleted.
 func BenchmarkFind(b *testing.B) {
 	now, made := time.Now(), 0
 	service, manager := newDiskService(b, func() time.Time { return now })
-	createMany(b, service, manager, 1_000_000, func() kms.NewKey {
+	createMany(b, service, manager, *findKeys, func() kms.NewKey {
 		made++
 		key := kms.NewKey{Name: fmt.Sprintf("Tenant %06d", rand.IntN(1e6))}
 		switch {

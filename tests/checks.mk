@@ -81,8 +81,9 @@ test-kills: test-programs
 test-total-loss: deps-s3 test-programs
 	$(LONG) ./tests/operations -run '^TestAllDisksAreLost$$' -lost-keys 100000
 
+bench-backups: KEYS = 1000000
 bench-backups: deps-s3 test-programs
-	$(LONG) ./tests/operations -run '^TestBackupsOfALargeStore$$' -backup-keys 1000000
+	$(LONG) ./tests/operations -run '^TestBackupsOfALargeStore$$' -backup-keys $(KEYS)
 
 test-backups: deps-s3 test-programs
 	$(LONG) ./tests/backupsim -seed $(SEED) $(RUNS:%=-runs %)
@@ -176,20 +177,31 @@ bench-calls: KEYS = 300000
 # of KEYS=300000 (READS=quorum: without leases; OPENBAO=PATH).
 bench-calls: build
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
-	bin/bench -calls -keys $(KEYS) -reads '$(READS)' -openbao '$(OPENBAO)'
+	bin/bench -calls -keys $(KEYS) -reads '$(READS)' -openbao '$(OPENBAO)' $(BENCH_FLAGS)
 
 # bench-vault measures a sync of KEYS=10000 managed keys in three keystores after an outage, and
 # a rotation of their master key.
 bench-vault: build
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
-	bin/bench -vault -keys $(KEYS)
+	bin/bench -vault -keys $(KEYS) $(BENCH_FLAGS)
 
 # bench-crypto measures signatures through the PKCS #11 module beside SoftHSM2 and crypto/rsa,
 # and GREP11 beside a gRPC echo.
 bench-crypto: deps-c deps-cards build module
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	gcc -O2 -Wall -Werror -o bin/signers tests/bench/testdata/signers.c
-	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so
+	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so $(BENCH_FLAGS)
+
+bench-find: KEYS = 1000000
+# bench-find measures pages of the list of keys, among KEYS=1000000.
+bench-find:
+	$(TESTING) go test -vet=off ./kms -run '^$$' -bench 'Find$$' -find-keys $(KEYS)
+
+# figures runs the benchmarks of docs/reference/performance.md, and writes its tables. TRIAL=1 uses
+# tiny sizes, and only prints the tables.
+figures: deps-c deps-cards deps-kmip deps-peers deps-s3
+	@$(TESTING) go build -o bin/figures ./tests/figures
+	@bin/figures $(if $(TRIAL),-trial)
 
 # micro runs the Go benchmarks (BENCH=regexp for some).
 micro:

@@ -15,7 +15,7 @@ import (
 // comparison says how to measure this program beside a released one.
 type comparison struct {
 	backups          bool
-	binary, released string
+	binary, released string // released may be ""
 	vault            string // the path of HashiCorp's Vault, or ""
 	port, keys       int
 	releasedKeys     int
@@ -55,7 +55,9 @@ func (o comparison) compare(ctx context.Context) (out comparisonOutcome, err err
 	entrants, err := o.prepare(ctx)
 	defer func() {
 		for _, c := range entrants {
-			err = errors.Join(err, c.delete())
+			if c != nil {
+				err = errors.Join(err, c.delete())
+			}
 		}
 	}()
 	if err != nil {
@@ -66,6 +68,9 @@ func (o comparison) compare(ctx context.Context) (out comparisonOutcome, err err
 	var ratios []figures
 	for turn := range o.turns {
 		for i, c := range entrants {
+			if c == nil {
+				continue
+			}
 			f, err := c.turn(ctx)
 			if err != nil {
 				return out, fmt.Errorf("%s: %w", names[i], err)
@@ -73,31 +78,36 @@ func (o comparison) compare(ctx context.Context) (out comparisonOutcome, err err
 			fmt.Printf("turn %d of %d, %s: %v\n", turn+1, o.turns, names[i], f)
 			results[i] = append(results[i], f)
 		}
-		ratios = append(ratios, results[0][turn].against(results[1][turn]))
+	}
+	for turn, released := range results[1] {
+		ratios = append(ratios, results[0][turn].against(released))
 	}
 	out = comparisonOutcome{o.keys, o.turns, medians(results[0]), medians(results[1]), medians(results[2]), medians(ratios)}
 	return out, errors.Join(out.print(), out.Ratios.check(o.atLeast))
 }
 
-// prepare returns this program, the released one and perhaps Vault. After an error it returns those
-// that must be deleted.
-func (o comparison) prepare(ctx context.Context) (entrants []entrant, err error) {
+// prepare returns this program, the released one and Vault, with nil for one that takes no part.
+// After an error it returns those that must be deleted.
+func (o comparison) prepare(ctx context.Context) (entrants [3]entrant, err error) {
 	for _, name := range o.parts {
 		if !slices.ContainsFunc(turnParts, func(p turnPart) bool { return p.name == name }) {
-			return nil, fmt.Errorf("-only has the unknown part %q: choose from %s", name, allParts())
+			return entrants, fmt.Errorf("-only has the unknown part %q: choose from %s", name, allParts())
 		}
 	}
 	if o.turns%2 != 1 {
-		return nil, fmt.Errorf("-turns is %d: a median needs an odd number", o.turns)
+		return entrants, fmt.Errorf("-turns is %d: a median needs an odd number", o.turns)
 	}
 	keys := []int{o.keys, o.releasedKeys}
 	for i, binary := range []string{o.binary, o.released} {
+		if binary == "" {
+			continue
+		}
 		c, err := startCluster(ctx, binary, o.port, operational, recovery)
 		if err != nil {
 			return entrants, err
 		}
 		p := &program{comparison: o, cluster: c}
-		entrants = append(entrants, p)
+		entrants[i] = p
 		if err := p.fill(ctx, keys[i]); err != nil {
 			return entrants, err
 		}
@@ -108,7 +118,7 @@ func (o comparison) prepare(ctx context.Context) (entrants []entrant, err error)
 		}
 	}
 	if o.vault != "" {
-		entrants = append(entrants, &raftVault{o, entrants[0].(*program).cluster})
+		entrants[2] = &raftVault{o, entrants[0].(*program).cluster}
 	}
 	return entrants, nil
 }

@@ -9,7 +9,7 @@
 // The last line of the output is one JSON object. To compare two runs, use the ratios in it,
 // because the times depend on what else the machine does.
 //
-// With -beside the command compares two programs: see comparison.
+// With -beside or -raft-vault the command compares programs: see comparison.
 // With -calls the command only measures the calls of programs: see measureCalls. With -vault it
 // only measures a vault: see measureVault. With -crypto it only measures GREP11 and the PKCS
 // #11 module: see measureCrypto.
@@ -104,7 +104,7 @@ func run() error {
 	turns := flag.Int("turns", 5, "with -beside, how often each program is measured")
 	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
 	atLeast := flag.Float64("at-least", 0, "with -beside, fail if a rate is below this share of the released program's")
-	raftVault := flag.String("raft-vault", "", "with -beside, the path of HashiCorp's vault: also let five of its nodes create keys")
+	raftVault := flag.String("raft-vault", "", "take turns, as with -beside, with five nodes of HashiCorp's vault at this path, which create keys")
 	once := flag.Bool("once", false, "measure everything once and briefly: this tests the command, but its figures mean little")
 	flag.Parse()
 	if *once {
@@ -122,7 +122,7 @@ func run() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	switch {
-	case *released != "":
+	case *released != "" || *raftVault != "":
 		return printOutcome(comparison{
 			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys, releasedKeys: cmp.Or(*releasedKeys, *keys),
 			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast, backups: *backups,
