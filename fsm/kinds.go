@@ -112,8 +112,8 @@ type keyRule uint8
 const (
 	noKey keyRule = iota
 	// ownKEK is one of Tumbler's own keys, for a kind without a parent. It seals the values of the
-	// record's children, but not its own. Only the service can seal them again after a cutover. Until it does, the old version stays and works, and
-	// Retirement.VaultsLeft counts it.
+	// record's children, but not its own. Only the service can seal them again after a cutover.
+	// Until it does, the old version stays and works, and Retirement.VaultsLeft counts it.
 	ownKEK
 	fixedKey        // a system internal key that never gets another version
 	optionalEP11Key // a certificate has none, for instance
@@ -204,8 +204,7 @@ func (k RecordKind) isSealedByParent() bool {
 	return k.row().sealing == byParentKEK && k.row().parent.ownsKEK()
 }
 
-// Traits returns what Tumbler's other packages need to know about the kind. The fields of the
-// result may change in any release.
+// Traits returns what Tumbler's other packages need to know about the kind.
 func (k RecordKind) Traits() recordkind.Traits {
 	row := k.row()
 	return recordkind.Traits{

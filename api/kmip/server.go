@@ -1,5 +1,5 @@
-// Package kmip serves KMIP 1.0 to 1.4: TTLV over TLS. It reads messages, has internal/service/kmip do
-// their operations, and writes the responses.
+// Package kmip serves KMIP 1.0 to 1.4: TTLV over TLS. It reads messages, has internal/service/kmip
+// do their operations, and writes the responses.
 //
 // It promises:
 //   - It answers each request in the version of that request.

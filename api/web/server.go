@@ -1,7 +1,7 @@
 // Package web serves the pages that people see in a browser, below /ui/. It is an adapter like
 // api/rest: it asks package kms for keys, package orchestrator for vaults, package ep11 for PKCS
-// #11 tokens, internal/service/kmip for KMIP adapters, and api/admin for the cluster, and makes HTML of
-// the answers. Package theme has the look.
+// #11 tokens, internal/service/kmip for KMIP adapters, and api/admin for the cluster, and makes
+// HTML of the answers. Package theme has the look.
 //
 // It promises:
 //   - Whoever signs in may do what the roles of the API key allow, and nothing more. Package kms

@@ -69,7 +69,8 @@ func readCommandLine(t testing.TB, s *dryrun.Source, f facts) {
 	root := commandTree(t)
 	r := &commandReader{t: t, facts: f, path: root.Name, variables: map[string]bool{}}
 	silent := []string{"node", "api", "internal/api", "internal/service/route", "cli/card", "cli/devcluster", "cli/signservice", "cli/workstation"}
-	r.jsonWatcher = watchJSON(s, slices.Concat(core, silent), r.onCall)
+	readsVariables := func(pkg string) bool { return pkg == "overload" }
+	r.jsonWatcher = watchJSON(s, slices.DeleteFunc(slices.Concat(core, silent), readsVariables), r.onCall)
 	r.Variables[s.Lookup("os", "Stdout")], r.OnNew = dryrun.Of(user), r.onNew
 	main, ok := s.Lookup("tumbler/cli/tumbler", "main").(*types.Func)
 	if !ok {

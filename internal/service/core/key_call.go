@@ -12,8 +12,9 @@ import (
 // public. Copies of a KeyCall are the same call.
 //
 // This file has the methods that find and use keys, key_call_changes.go those that create and
-// change them, and named_keys.go those for mounts. A few stand with trims and wrapping keys. Their errors may come from packages fsm and
-// cryptounit: a service passes them through TranslateError before it returns them.
+// change them, and named_keys.go those for mounts. A few stand with trims and wrapping keys. Their
+// errors may come from packages fsm and cryptounit: a service passes them through TranslateError
+// before it returns them.
 type KeyCall struct{ Call }
 
 // Begin is like Service.Begin.

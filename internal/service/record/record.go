@@ -204,8 +204,8 @@ func ByCaller(c *kms.Call) fsm.Change {
 
 // Commit gives the records of a change their tags, and proposes it. Check first that a new name is
 // free, and that no record needs a deleted one: if the state finds otherwise, the error makes
-// kms.Call.Retry start over, so that those checks can tell the user why. A tag vouches for its record, so
-// build each one from an authenticated record, or from nothing.
+// kms.Call.Retry start over, so that those checks can tell the user why. A tag vouches for its
+// record, so build each one from an authenticated record, or from nothing.
 func Commit(c *kms.Call, by fsm.Change, change *fsm.ChangeVaults) error {
 	change.By, change.At = by.By, by.At
 	err := c.Propose(change)
