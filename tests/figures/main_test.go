@@ -34,7 +34,9 @@ func TestSeveralTurnsGiveTheirMedian(t *testing.T) {
 	require.Equal(t, "20", formatNumber(median))
 }
 
-func TestARunContinuesOnlyWithTheResultsOfItsCommit(t *testing.T) {
+// TestShortForm runs the program with a small Makefile: the benchmarks have their own short forms.
+// A run must continue only with the results of its commit.
+func TestShortForm(t *testing.T) {
 	need.Programs(t, "git", "make")
 	t.Chdir(t.TempDir())
 	const page = "a\n<!-- figures: machine --><!-- end: machine -->\n<!-- figures: quorum -->stale<!-- end: quorum -->\n" +
