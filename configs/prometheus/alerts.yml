@@ -212,8 +212,8 @@ groups:
       # 501 is the answer to a feature that Tumbler does not have.
       - alert: TumblerRequestsFail
         expr: |
-          sum by (job, instance) (rate(tumbler_requests_total{api=~"keys|grep11", code=~"5..", code!="501"}[5m]))
-          / sum by (job, instance) (rate(tumbler_requests_total{api=~"keys|grep11"}[5m])) > 0.05
+          sum by (job, instance) (rate(tumbler_requests_total{api=~"keys|grep11|kmip", code=~"5..", code!="501"}[5m]))
+          / sum by (job, instance) (rate(tumbler_requests_total{api=~"keys|grep11|kmip"}[5m])) > 0.05
         for: 10m
         labels: {severity: critical}
         annotations:

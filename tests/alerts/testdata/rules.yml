@@ -266,7 +266,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'tumbler_requests_total{job="t", instance="a", api="keys", code="200"}', values: 0+94x20}
-      - {series: 'tumbler_requests_total{job="t", instance="a", api="grep11", code="503"}', values: 0+6x20}
+      - {series: 'tumbler_requests_total{job="t", instance="a", api="grep11", code="503"}', values: 0+3x20}
+      - {series: 'tumbler_requests_total{job="t", instance="a", api="kmip", code="503"}', values: 0+3x20}
       - {series: 'tumbler_requests_total{job="t", instance="b", api="keys", code="200"}', values: 0+96x20}
       - {series: 'tumbler_requests_total{job="t", instance="b", api="keys", code="500"}', values: 0+4x20}
       - {series: 'tumbler_requests_total{job="t", instance="c", api="keys", code="404"}', values: 0+50x20}
