@@ -162,6 +162,33 @@ func TestZeroizeIsSignedOnAnotherWorkstation(t *testing.T) {
 	f.mustFail("The approval is for the crypto unit with fingerprint", "", "tke", "order", "submit", path)
 }
 
+func TestEachFileExpiresAfterItsOrderLife(t *testing.T) {
+	parallel(t)
+	p := newPartsCluster(t, 2, true, "Alice", "Bob")
+	p.mustAddParts(1, 70)
+	write := func(line string) string {
+		path := filepath.Join(t.TempDir(), "file")
+		p.mustRun("", append(strings.Fields("tke "+line), "--order", path, "--order-life", "1h", "--keynum", "1,2")...)
+		r, err := signrequest.Read(path)
+		if err != nil || r.CheckExpiry(time.Now().Add(50*time.Minute)) != nil || r.CheckExpiry(time.Now().Add(70*time.Minute)) == nil {
+			t.Errorf("the file of %s does not expire after an hour (%v)", line, err)
+		}
+		return path
+	}
+	write("cryptounit-zeroize --units 2 --yes")
+	write("cryptounit-mk-clrcur --units 2 --yes")
+	p.mustRun("", "tke", "order", "submit", write("cryptounit-mk-load --parts 2 --yes"))
+	p.mustRun("", "tke", "cryptounit-mk-load", "--mk", "1 2")
+	p.mustRun("", "tke", "order", "submit", write("cryptounit-mk-commit"))
+
+	early := newFakeCluster(t, 2, 1)
+	early.mustInit()
+	code, _, errs := early.run(t.Context(), "", "tke", "cryptounit-zeroize", "--units", "1", "--yes", "--order", filepath.Join(t.TempDir(), "file"), "--order-life", "1h")
+	if code != command.ExitDone || !strings.Contains(errs, "will not expire") {
+		t.Errorf("below feature level 11: exit code %d, and no warning: %s", code, errs)
+	}
+}
+
 func TestInvalidSigningRequestsAreRejected(t *testing.T) {
 	parallel(t)
 	f := newFakeCluster(t, 1, 1)

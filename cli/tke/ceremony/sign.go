@@ -38,7 +38,7 @@ const (
 func OrderFlags(own ...urfave.Flag) []urfave.Flag {
 	return signing.SignFlags(append(own,
 		command.StringFlag(FlagOrder, "write the order to this new `FILE` instead of submitting it. To sign it too, give --keynum. Then use `tke order sign` and `tke order submit`"),
-		command.StringFlag(flagOrderLife, "with --order: how long the order can be submitted. `DURATION` from 1m to 720h, 24h by default"),
+		command.StringFlag(flagOrderLife, "with --order: how long the file can be submitted. `DURATION` from 1m to 720h, 24h by default. The approval of a step expires only with this flag"),
 		command.StringFlag(flagProposalLife, "how long others can sign, if the keys here are no quorum. `DURATION` from 1m to 720h, 24h by default"),
 	)...)
 }
@@ -203,6 +203,9 @@ func (c *Ceremony) SignOrPass(ctx context.Context, r *signrequest.SigningRequest
 // instead, and returns true.
 func (c *Ceremony) SignOrWrite(r *signrequest.SigningRequest) (written bool, err error) {
 	if c.Has(FlagOrder) {
+		if r, err = c.limitApprovals(r); err != nil {
+			return false, err
+		}
 		return true, c.writeRequest(r)
 	}
 	needed, err := r.RequiredSignatures()
@@ -219,6 +222,23 @@ func (c *Ceremony) SignOrWrite(r *signrequest.SigningRequest) (written bool, err
 		}
 	}
 	return false, nil
+}
+
+// limitApprovals gives the approvals of a file the expiry that --order-life asks for. Without that
+// flag they do not expire.
+func (c *Ceremony) limitApprovals(r *signrequest.SigningRequest) (*signrequest.SigningRequest, error) {
+	if len(r.Approvals) == 0 || !c.Has(flagOrderLife) {
+		return r, nil
+	}
+	if !c.Cluster.TakesProposals { // the expiry needs the same feature level
+		command.PrintWarning(c.Streams.Err, "the approval will not expire: --%s applies to approvals only after `tumbler cluster upgrade finalize`", flagOrderLife)
+		return r, nil
+	}
+	end, err := c.endOfOrderFile()
+	if err != nil {
+		return nil, err
+	}
+	return r.WithExpiry(end)
 }
 
 // WriteOrder writes an order to the file of --order.
