@@ -24,7 +24,7 @@ func TestOperationsOnATokenDuringAMasterKeyRotation(t *testing.T) {
 }
 
 func TestATokenIsProbedWhenItIsAdded(t *testing.T) {
-	for _, lacking := range []string{"CKM_RSA_PKCS_KEY_PAIR_GEN", "CKM_RSA_PKCS_OAEP"} {
+	for _, lacking := range []string{"CKM_RSA_PKCS_KEY_PAIR_GEN", "CKM_RSA_PKCS_OAEP", "CKM_AES_ECB"} {
 		cards := softhsm.New(t, "keys")
 		cards.AllowMechanisms("-," + lacking)
 		// The library reads its configuration once, and other tests may still have it open.

@@ -161,6 +161,18 @@ func TestPKCS11(t *testing.T) {
 		require.Empty(t, p.find(t, pkcs11.CKA_ID, "tumbler.probe/1"))
 	})
 
+	t.Run("a revocation reaches a duplicate with another label", func(t *testing.T) {
+		for state, status := range map[keystore.State]keystore.Status{keystore.Inactive: keystore.StatusNotActive, keystore.Absent: keystore.StatusNotPresent} {
+			k := newKey()
+			k.mustApply(t, s, keystore.StatusActive)
+			label := "copy of " + k.Name
+			must(p.library.CopyObject(p.session, p.find(t, pkcs11.CKA_LABEL, k.Name)[0], []*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_LABEL, label)}))
+			mustEncrypt(t, p, label)
+			k.set(state).mustApply(t, s, status)
+			require.Empty(t, p.find(t, pkcs11.CKA_LABEL, label))
+		}
+	})
+
 	t.Run("other material has the label and the id", func(t *testing.T) {
 		k := newKey()
 		p.generate(k.Name, k.ID+"/1")

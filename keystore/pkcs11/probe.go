@@ -58,6 +58,9 @@ func (t *token) probe(ctx context.Context) error {
 		return lacks(unwrapping, err)
 	}
 	defer destroy(p11.ObjectHandle(o.Handle))
+	if _, err := t.checkValue(ctx, p11.ObjectHandle(o.Handle), true); err != nil {
+		return lacks("show CKA_CHECK_VALUE or encrypt with CKM_AES_ECB, by which a sync recognizes a key", err)
+	}
 	if err := t.Name(ctx, key, nil, o); err != nil {
 		return lacks("change the label of a key (C_SetAttributeValue), so applications would not find it", err)
 	}

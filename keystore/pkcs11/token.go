@@ -96,7 +96,8 @@ func (t *token) set(ctx context.Context, o objects.Object, attributes ...*p11.At
 }
 
 // Read finds the versions by label and by CKA_ID. A search reads all objects of some tokens, so it
-// makes none for a version that the label has found.
+// makes none for a version that the label has found, as long as the key is active. After that it
+// must also find duplicates with another label, or they would stay usable.
 func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err error) {
 	has := func(version uint32) bool {
 		return slices.ContainsFunc(c.Objects, func(o objects.Object) bool { return o.Version == version })
@@ -107,6 +108,9 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 			return err
 		}
 		for _, h := range handles {
+			if slices.ContainsFunc(c.Objects, func(o objects.Object) bool { return o.Handle == uint(h) }) {
+				continue
+			}
 			o, err := t.inspect(ctx, key, h)
 			if err != nil {
 				return err
@@ -121,7 +125,7 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 	}
 	err = add(p11.CKA_LABEL, key.Name, "another key in the token has the label "+key.Name+": delete it, or change its label")
 	for _, v := range key.Versions {
-		if id := objectID(key, v.Number); err == nil && !has(v.Number) {
+		if id := objectID(key, v.Number); err == nil && (!has(v.Number) || key.Current().State != keystore.Active) {
 			err = add(p11.CKA_ID, id, "the token has other material under the id "+id+": delete that key, or change its id")
 		}
 	}
