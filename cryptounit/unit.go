@@ -8,7 +8,7 @@
 //   - a key that a program imports, and the payload of a standard key that it reads, pass through
 //     packages api/rest and kms ([Unit.ImportKey], [Unit.Export]);
 //   - so does the data that a root key encrypts and decrypts ([Unit.Wrap], [Unit.Unwrap]);
-//   - the same holds for GREP11 and PKCS #11, in packages api/grep11 and ep11 ([EP11]);
+//   - the same applies to GREP11 and PKCS #11, in packages api/grep11 and ep11 ([EP11]);
 //   - a part of a master key is in the clear on the workstation of its custodian, who brings it
 //     (package cli/workstation);
 //   - the key that encrypts the unit's file goes to the [Sealer], which package node provides.

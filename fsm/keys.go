@@ -149,7 +149,7 @@ func (c *CreateKey) check(t *tx) (Key, error) {
 			return Key{}, err
 		}
 	}
-	if k.Class == ClassKMS { // policies do not hold for system internal keys
+	if k.Class == ClassKMS { // policies do not apply to system internal keys
 		return k, t.checkInstanceRevision(c.InstanceRevision)
 	}
 	return k, nil
@@ -249,7 +249,7 @@ func (c *AddKeyVersion) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
-	if k.Class == ClassKMS { // policies do not hold for system internal keys
+	if k.Class == ClassKMS { // policies do not apply to system internal keys
 		if err := t.checkInstanceRevision(c.InstanceRevision); err != nil {
 			return err
 		}

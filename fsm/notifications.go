@@ -27,7 +27,7 @@ type Notification struct {
 	Dismissed   bool             `cbor:"8,keyasint,omitempty"` // somebody has read it
 	Expires     Time             `cbor:"9,keyasint,omitempty"` // when the certificate expires that the notification is about
 	Key         ID               `cbor:"10,keyasint,omitzero"` // the key that the notification is about
-	Stall       *Stall           `cbor:"11,keyasint,omitzero"` // why the order stands still
+	Stall       *Stall           `cbor:"11,keyasint,omitzero"` // why the order stalls
 }
 
 // NotificationKind says what has happened. The state contains the numbers: never use one again for

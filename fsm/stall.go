@@ -2,7 +2,7 @@ package fsm
 
 import "errors"
 
-// Stall says why an open order stands still. Package api/admin decides that, and makes the text.
+// Stall says why an open order stalls. Package api/admin decides that, and makes the text.
 type Stall struct {
 	Cause string   `cbor:"1,keyasint"`           // "": the order goes on
 	Units []uint32 `cbor:"2,keyasint,omitempty"` // the units that it waits for
@@ -12,7 +12,7 @@ type Stall struct {
 // maxStallCause is the maximum length of Stall.Cause in bytes.
 const maxStallCause = 32
 
-// ReportStall notes that the open order stands still, or goes on again. The state keeps the last
+// ReportStall notes that the open order stalls, or goes on again. The state keeps the last
 // report, and makes a notification if the cause is new. So a new leader repeats none. Only the
 // leader may propose the command.
 type ReportStall struct {

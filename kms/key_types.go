@@ -94,7 +94,7 @@ type ListOptions = core.ListOptions
 // the page.
 type Page = core.Page
 
-// MechanismChoice is a policy of mechanisms, as a Manager gives it. It holds for GREP11 and PKCS
+// MechanismChoice is a policy of mechanisms, as a Manager gives it. It applies to GREP11 and PKCS
 // #11.
 type MechanismChoice = core.MechanismChoice
 

@@ -29,7 +29,7 @@
 //   - If the master key changes during a call, the call repeats its last step. Its caller sees no
 //     error, unless that takes longer than Config.RetryTimeout. The replicated state, not this
 //     package, decides which calls are rejected during a rotation.
-//   - The policies of the instance and of a key hold for every adapter, since only this package
+//   - The policies of the instance and of a key apply to every adapter, since only this package
 //     checks them.
 //   - A record that decides who may use a key, or which material the key has, is used only if a
 //     crypto unit has authenticated it.

@@ -97,7 +97,7 @@ func (n *Node) watchProcessors(ctx context.Context) {
 	}
 }
 
-// watchProgress lets package admin notice a rotation that stands still. It is no part of
+// watchProgress lets package admin notice a rotation that stalls. It is no part of
 // leaderLoop: every node shows the stall, and the leader's own work may be what hangs.
 func (n *Node) watchProgress(ctx context.Context) {
 	for retry.Sleep(ctx, time.Second) {

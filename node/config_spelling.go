@@ -72,7 +72,7 @@ func (c Config) ResolvePaths(dir string) Config {
 
 // checkLocalPaths rejects a path that the node would create as a directory with a name such as ~ or
 // sftp:, in dir. If it exists under that name, it may hold the data of the node, so there is only a
-// warning. The same holds for the files that the node only reads.
+// warning. The same applies to the files that the node only reads.
 func (c *Config) checkLocalPaths(dir string) error {
 	paths := c.paths()
 	for _, name := range slices.Sorted(maps.Keys(c.Keystores.PKCS11Modules)) {

@@ -11,7 +11,7 @@ import (
 	"tumbler/quiet"
 )
 
-// ownKeysTakeover is how long the replacement of Tumbler's own keys may stand still before nodes
+// ownKeysTakeover is how long the replacement of Tumbler's own keys may stall before nodes
 // other than the leader take part. The leader's crypto unit may have no master key.
 const ownKeysTakeover = time.Minute
 

@@ -78,7 +78,7 @@ func TestDualControl(t *testing.T) {
 	key := f.keyIn("internal", o.PreActivation)
 	control := on(kms.ActionUpdateVault, key.Vault)
 	control.Vault.DualControl = new(true)
-	f.cluster.Nodes[0].BeforePropose.Set(func(fsm.Command) error { // it also holds for a call that has begun before
+	f.cluster.Nodes[0].BeforePropose.Set(func(fsm.Command) error { // it also applies to a call that has begun before
 		f.cluster.Nodes[0].BeforePropose.Set(nil)
 		return f.try(f.manager, control)
 	})

@@ -72,7 +72,7 @@ func (r RotationStatus) Awaits(u RotationUnit) bool {
 	return u.AwaitedStatement != ""
 }
 
-// Stall says why a rotation stands still.
+// Stall says why a rotation stalls.
 type Stall struct {
 	Cause    string   `json:"cause"`
 	Units    []uint32 `json:"units,omitempty"` // the crypto units whose nodes hold it up

@@ -70,7 +70,7 @@ func (v verdict) isOpen() bool {
 	return !v.isAboutHistory() && !errors.Is(v.err, backup.ErrDamaged) && !errors.Is(v.err, bucket.ErrArchived)
 }
 
-// isAboutHistory reports whether the verdict holds for every copy of the backup.
+// isAboutHistory reports whether the verdict applies to every copy of the backup.
 func (v verdict) isAboutHistory() bool {
 	return v.err == nil || errors.Is(v.err, ErrOtherHistory) || errors.Is(v.err, ErrUndecided)
 }

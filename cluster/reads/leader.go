@@ -26,7 +26,7 @@ type leader struct {
 	leadership
 }
 
-// leadership is the part of leader that holds for one term. Times are those of Config.Clock.
+// leadership is the part of leader that applies to one term. Times are those of Config.Clock.
 type leadership struct {
 	term          uint64
 	hasBarrier    bool          // the node has applied an entry of this term

@@ -14,7 +14,7 @@ import (
 )
 
 // This file has the clients of vaults, and the invariants of managed keys. The key-encryption key
-// (KEK) of a vault is one of clientKeys, so the invariants of all blobs hold for it too.
+// (KEK) of a vault is one of clientKeys, so the invariants of all blobs apply to it too.
 
 const managedKeyIsKept = "a managed key has every acknowledged version"
 

@@ -24,7 +24,7 @@ func TestCluster(t *testing.T) {
 	level.CI(t)
 	harness.WithoutRaceDetector(t)
 	const sigKeyPassword, keyPartPassword = "meadow copper 9", "river lantern 4"
-	// The lease is long, so that a rotation stands still while a blocked unit has a partition,
+	// The lease is long, so that a rotation stalls while a blocked unit has a partition,
 	// however slow the browser is.
 	c := harness.NewCluster(t, 3, 2, harness.Uninitialized, harness.Passwords(sigKeyPassword, keyPartPassword), harness.Timeouts(time.Minute, 15*time.Minute))
 	c.TransferLeadership(1)

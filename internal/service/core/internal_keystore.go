@@ -8,7 +8,7 @@ import (
 )
 
 // The methods in this file are the internal keystore: they change KMS keys with the authority of
-// the orchestrator. The policies of the instance hold for it too.
+// the orchestrator. The policies of the instance apply to it too.
 
 // ByOrchestrator is the author of the changes that the orchestrator makes.
 const ByOrchestrator = "orchestrator"

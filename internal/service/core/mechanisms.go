@@ -14,7 +14,7 @@ import (
 // middle of a longer policy.
 const maxMechanismText = 500
 
-// MechanismChoice is a policy of mechanisms, as a Manager gives it. It holds for GREP11 and PKCS
+// MechanismChoice is a policy of mechanisms, as a Manager gives it. It applies to GREP11 and PKCS
 // #11.
 type MechanismChoice struct {
 	Profile     string   // compatible, modern or fips
