@@ -24,17 +24,17 @@ func (s *Server) zeroize(ctx context.Context, r request, in client.ZeroizeReques
 	if err != nil {
 		return none, err
 	}
-	if err := checkApproval(order.StepZeroize, known, statement, in.Approval); err != nil {
+	if err := s.checkApproval(order.StepZeroize, known, statement, in.Approval); err != nil {
 		return none, err
 	}
 	report, err := s.backend.Units.Zeroize(ctx, number, in.Approval, in.MasterKey)
 	return client.ZeroizeResult{Number: number, PreviousIdentity: hexText(known.Identity), Report: report}, err
 }
 
-// checkApproval returns an error unless der is an approval of this step for this unit and its
+// checkApproval returns an error unless der is a valid approval of this step for this unit and its
 // current generation, signed by enough of the unit's administrators. A unit in imprint mode needs
 // no approval. The unit makes the same checks again. statement has a new report of the unit.
-func checkApproval(step order.Step, known fsm.Unit, statement *order.Statement, der []byte) error {
+func (s *Server) checkApproval(step order.Step, known fsm.Unit, statement *order.Statement, der []byte) error {
 	list, err := order.DecodeAdministrators(statement.Report.Administrators)
 	switch {
 	case err != nil:
@@ -62,6 +62,8 @@ func checkApproval(step order.Step, known fsm.Unit, statement *order.Statement, 
 			Message: fmt.Sprintf("crypto unit %d has changed since the approval was signed: it has generation %d now, and the approval is for generation %d",
 				statement.Unit, statement.Generation, a.Generation),
 			Hint: "run the same command again"}
+	case a.HasExpired(s.nowOrMachineTime()):
+		return &fsm.CommandError{Code: fsm.ErrOrderExpired.Code, Detail: fmt.Sprintf("the approval was valid until %v", a.NotAfter)}
 	}
 	return nil
 }
@@ -81,7 +83,7 @@ func (s *Server) clearCurrent(ctx context.Context, r request, in client.ClearCur
 	if err != nil {
 		return none, err
 	}
-	err = checkApproval(order.StepClearCurrent, known, statement, in.Approval)
+	err = s.checkApproval(order.StepClearCurrent, known, statement, in.Approval)
 	if client.HasCode(err, codeGeneration) && statement.Report.Registers.Current == masterkey.CurrentRegisterEmpty {
 		// The client repeats a request that was successful, because the answer was lost.
 		return client.UnitResult{Unit: s.liveUnits(ctx, []fsm.Unit{known})[0]}, nil

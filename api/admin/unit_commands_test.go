@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/cryptounittest"
@@ -42,6 +43,7 @@ func TestUnitCommandsNeedTheQuorumOfTheUnit(t *testing.T) {
 			"for another unit":         {3, w.signedApproval(step, nil, both...), client.CodeInvalidRequest, 0},
 			"for the unit as it was":   {2, w.signedApproval(step, func(a *order.Approval) { a.Generation-- }, both...), codeGeneration, 163},
 			"for another step":         {2, w.signedApproval(another, nil, both...), client.CodeInvalidRequest, 0},
+			"expired":                  {2, w.signedApproval(step, func(a *order.Approval) { a.NotAfter = time.Unix(1e9, 0) }, both...), "order_expired", 0},
 			"no approval":              {2, []byte{1}, client.CodeInvalidOrder, 0},
 			"a unit that nobody knows": {9, nil, client.CodeNotFound, 0},
 		} {
