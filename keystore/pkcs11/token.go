@@ -111,11 +111,11 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 			if slices.ContainsFunc(c.Objects, func(o objects.Object) bool { return o.Handle == uint(h) }) {
 				continue
 			}
-			o, err := t.inspect(ctx, key, h)
+			o, isChecked, err := t.inspect(ctx, key, h)
 			if err != nil {
 				return err
 			}
-			if o.Named, o.Spare = kind == p11.CKA_LABEL, has(o.Version); o.ID == "" {
+			if o.Named, o.Spare = kind == p11.CKA_LABEL, isChecked && has(o.Version); o.ID == "" {
 				c.Foreign = foreign
 			} else {
 				c.Objects = append(c.Objects, o)
@@ -132,19 +132,20 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 	return c, err
 }
 
-// inspect returns an object without an ID if the key is not a version of the managed key.
-func (t *token) inspect(ctx context.Context, key keystore.Key, h p11.ObjectHandle) (none objects.Object, err error) {
+// inspect returns an object without an ID if the key is not a version of the managed key. isChecked
+// is false if only the id says that it is one, because the token gives no check value.
+func (t *token) inspect(ctx context.Context, key keystore.Key, h p11.ObjectHandle) (none objects.Object, isChecked bool, err error) {
 	kinds := []uint{p11.CKA_ID, p11.CKA_EXTRACTABLE}
 	for _, a := range uses(false) {
 		kinds = append(kinds, a.Type)
 	}
 	values, err := t.get(ctx, h, kinds...)
 	if err != nil {
-		return none, err
+		return none, false, err
 	}
 	i := slices.IndexFunc(key.Versions, func(v keystore.Version) bool { return objectID(key, v.Number) == string(values[0]) })
 	if i < 0 || !bytes.Equal(values[1], []byte{0}) {
-		return none, nil
+		return none, false, nil
 	}
 	o := objects.Object{ID: string(values[0]), Handle: uint(h), Version: key.Versions[i].Number, State: objects.Altered}
 	for state, enabled := range map[objects.State]bool{objects.Enabled: true, objects.Disabled: false} {
@@ -154,9 +155,9 @@ func (t *token) inspect(ctx context.Context, key keystore.Key, h p11.ObjectHandl
 	}
 	check, err := t.checkValue(ctx, h, bytes.Equal(values[2], []byte{1}))
 	if err != nil || check != nil && !bytes.HasPrefix(check, key.Versions[i].Check[:]) {
-		return none, err
+		return none, false, err
 	}
-	return o, nil
+	return o, check != nil, nil
 }
 
 // checkValue returns CKA_CHECK_VALUE. Not every token has it for an unwrapped key: then the key
