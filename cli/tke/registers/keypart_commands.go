@@ -70,8 +70,8 @@ func KeyPartCommands(s command.Streams) []*urfave.Command {
 		{
 			Name:  "mk-rm",
 			Usage: "Delete a key part from this workstation",
-			Description: "Without a copy of its file the key part is lost. If the instance has no recovery crypto units, the key parts are the only backup of the\n" +
-				"master key.\n\nExample:\n   tumbler tke mk-rm --keynum 2 --yes",
+			Description: "Without a copy of its file the key part is lost. A master key that was loaded from it stays in the crypto units.\n\n" +
+				"Example:\n   tumbler tke mk-rm --keynum 2 --yes",
 			Flags: slices.Concat([]urfave.Flag{command.StringFlag("keynum", "`KEYNUM` or description of the key part"), command.YesFlag("delete the key part")}, command.OutputFlags(), command.WorkstationFlags()),
 			Action: signing.Action(s, func(s *signing.Session) error {
 				return s.RemoveFile("key part", s.ParsePartKeyNums, s.Dir.RemoveKeyPart, func(keyNum int) (name, card string, err error) {
