@@ -267,3 +267,13 @@ func TestPrivateDataHasTheSizeThatTheDocumentSays(t *testing.T) {
 		f.expect("private data", second(f.create(ep11.NewObject{Blob: held.Blob, Attributes: data})), want)
 	}
 }
+
+func TestAnInterruptedDeletionOfATokenDoesNotSayThatNothingWasDone(t *testing.T) {
+	f := newFixture(t)
+	f.store(f.heldKey(), nil)
+	f.beforeNextCommand(func() { f.node.BeforePropose.Set(func(fsm.Command) error { return kms.ErrUnavailable }) })
+	f.expect("the second command fails", f.DeleteToken(f.ctx, f.caller, "first", true), kms.ErrOutcomeUnknown)
+	f.node.BeforePropose.Set(nil)
+	f.expectObjects("after the first command", 0)
+	f.check(f.DeleteToken(f.ctx, f.caller, "first", true))
+}

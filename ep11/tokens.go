@@ -232,12 +232,14 @@ func (c *call) destroyAll(t *token) error {
 // DeleteToken deletes a token for good. Without force it returns ErrTokenNotEmpty if the token has
 // objects.
 func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel string, force bool) error {
-	return s.inToken(ctx, caller, kms.ActionDeleteToken, idOrLabel, func(c *call, t *token) error {
+	hasBegun := false
+	err := s.inToken(ctx, caller, kms.ActionDeleteToken, idOrLabel, func(c *call, t *token) error {
 		ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
 		if err == nil && len(ids) > 0 && !force {
 			return ErrTokenNotEmpty.WithDetail("the PKCS #11 token %q is not empty (objects: %d)", t.Name, len(ids))
 		}
-		if err == nil && force {
+		if err == nil && len(ids) > 0 {
+			hasBegun = true
 			err = c.destroyAll(t)
 		}
 		if err != nil {
@@ -245,4 +247,8 @@ func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel 
 		}
 		return c.commit(&fsm.ChangeVaults{Delete: t.AsRead()})
 	})
+	if hasBegun && errors.Is(err, kms.ErrUnavailable) { // that error says that nothing was done
+		return kms.ErrOutcomeUnknown.WithDetail("the token's objects may have been destroyed: delete it again").WithCause(err)
+	}
+	return err
 }
