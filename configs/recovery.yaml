@@ -182,7 +182,7 @@ timeouts:
 
 rewrap:
   # A rotation encrypts every key again. All nodes do this more slowly when a program has waited
-  # longer than this for the cluster. 24h turns that off.
+  # longer than this for the cluster. With 24h, waits never lower the rate.
   # max_client_latency: 20ms
 
 # Systems that get every new notification, at most 8. Any node may have to send them, so all nodes

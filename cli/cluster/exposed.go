@@ -103,7 +103,7 @@ func showExposure(w io.Writer, list client.Exposure, kind string) {
 	if !list.LockedOut {
 		command.PrintWarning(w, "The intruder is not locked out yet.")
 		command.PrintWrapped(w, "", "A key, PIN or credential counts as renewed only if it is made "+
-			"after the kinds api-key and own-keys have left the list.")
+			"after the kinds api-key, issuer and own-keys have left the list.")
 		command.PrintLine(w, "")
 	}
 	var total uint64

@@ -15,7 +15,7 @@ import (
 )
 
 // errorTable has the HTTP status of every error, and what a client can do about it. If several
-// entries match an error, the first one counts. IBM's client repeats a request for minutes if the
+// entries match an error, the first one counts. IBM's client repeats a request several times if the
 // status is 500 or more. So most errors that do not end by themselves have a lower status.
 //
 // An error from core.DeclareError needs no entry.
