@@ -173,15 +173,23 @@ func TestPKCS11(t *testing.T) {
 		}
 	})
 
-	t.Run("a key whose material cannot be checked is not destroyed as a duplicate", func(t *testing.T) {
-		k, other := newKey(), newKey()
-		k.mustApply(t, s, keystore.StatusActive)
-		other.mustApply(t, s, keystore.StatusActive)
-		p.set(t, other.ID+"/1", pkcs11.CKA_ENCRYPT, false) // SoftHSM2 has no check value of an unwrapped key
-		p.set(t, other.ID+"/1", pkcs11.CKA_ID, k.ID+"/1")
-		k.set(keystore.Inactive).mustApply(t, s, keystore.StatusNotActive)
-		require.Equal(t, 2, p.copies(t, k.Key))
-		require.Error(t, p.library.DecryptInit(p.session, ecb, p.find(t, pkcs11.CKA_LABEL, other.Name)[0]), "it may be a duplicate")
+	t.Run("no key is destroyed as a duplicate if one of the two cannot be checked", func(t *testing.T) {
+		for _, isFoundFirst := range []bool{false, true} {
+			k, other := newKey(), newKey()
+			k.mustApply(t, s, keystore.StatusActive)
+			other.mustApply(t, s, keystore.StatusActive)
+			if isFoundFirst {
+				p.set(t, k.ID+"/1", pkcs11.CKA_LABEL, "former "+k.Name)
+				p.set(t, other.ID+"/1", pkcs11.CKA_LABEL, k.Name)
+			}
+			p.set(t, other.ID+"/1", pkcs11.CKA_ENCRYPT, false) // SoftHSM2 has no check value of an unwrapped key
+			p.set(t, other.ID+"/1", pkcs11.CKA_ID, k.ID+"/1")
+			k.set(keystore.Inactive).mustApply(t, s, keystore.StatusNotActive)
+			require.Equal(t, 2, p.copies(t, k.Key))
+			for _, h := range p.find(t, pkcs11.CKA_ID, k.ID+"/1") {
+				require.Error(t, p.library.DecryptInit(p.session, ecb, h))
+			}
+		}
 	})
 
 	t.Run("other material has the label and the id", func(t *testing.T) {

@@ -102,6 +102,7 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 	has := func(version uint32) bool {
 		return slices.ContainsFunc(c.Objects, func(o objects.Object) bool { return o.Version == version })
 	}
+	hasChecked := map[uint32]bool{} // by version. Only two equal check values prove a duplicate
 	add := func(kind uint, value, foreign string) error {
 		handles, err := t.find(ctx, kind, value)
 		if err != nil {
@@ -115,10 +116,11 @@ func (t *token) Read(ctx context.Context, key keystore.Key) (c objects.Copy, err
 			if err != nil {
 				return err
 			}
-			if o.Named, o.Spare = kind == p11.CKA_LABEL, isChecked && has(o.Version); o.ID == "" {
+			if o.Named, o.Spare = kind == p11.CKA_LABEL, isChecked && hasChecked[o.Version]; o.ID == "" {
 				c.Foreign = foreign
 			} else {
 				c.Objects = append(c.Objects, o)
+				hasChecked[o.Version] = hasChecked[o.Version] || isChecked
 			}
 		}
 		return nil
