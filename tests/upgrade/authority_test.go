@@ -2,6 +2,7 @@ package upgrade_test
 
 import (
 	"crypto"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/tls"
 	"encoding/json"
@@ -72,7 +73,11 @@ func writeWrappingKey(s *site) {
 }
 
 func useWrappingKey(s *site) {
-	s.send(call{Request: "POST " + transit + "keys/" + rand.Text() + "/import", APIKey: s.importer(), Body: kept[object](s)})
+	c := call{Request: "POST " + transit + "keys/" + rand.Text() + "/import", APIKey: s.importer(), Body: kept[object](s)}
+	if fips140.Enforced() {
+		c = c.rejected(http.StatusBadRequest) // strict mode has no AES key wrap
+	}
+	s.send(c)
 }
 
 // writeImportNonce keeps a key that is encrypted for the import token, with a key ring's nonce.
