@@ -44,6 +44,7 @@ type calls struct {
 
 	framePools sync.Map // a *framePool for the id of each member that this node has called
 	silent     sync.Map // has the id of each member that has not answered the last call
+	roundTrips roundTrips
 
 	client  outbound.Transport
 	servers [2]*http.Server // 0: for connections of members; 1: for all others, with less memory
@@ -269,9 +270,13 @@ func (c *calls) callMember(ctx context.Context, id raft.ServerID, method string,
 	if err != nil {
 		return nil, err
 	}
+	began := time.Now()
 	answer, err := c.callInFrame(ctx, Peer{number, id}, method, body)
 	if errors.Is(err, errNoShortcut) {
 		answer, _, err = c.post(ctx, net.JoinHostPort(memberHost(id), "1"), number, method, body)
+	}
+	if err == nil && method == "x-"+ReportMethod {
+		c.roundTrips.add(number, time.Since(began))
 	}
 	if errors.Is(err, ErrUnreachable) || errors.Is(err, context.DeadlineExceeded) {
 		c.silent.Store(id, true)

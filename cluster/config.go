@@ -59,6 +59,9 @@ type Config struct {
 	ReadLeases bool
 	LeaseClock func() time.Duration
 
+	// Sites is for clusters that may span several sites. Default: none.
+	Sites Sites
+
 	// FSM is the replicated state. Close does not close it.
 	FSM StateMachine
 

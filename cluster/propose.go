@@ -104,6 +104,9 @@ func (c *Cluster) proposeFor(from uint32) leaderHandler {
 // apply replicates a command with Raft, and returns the state machine's answer when the command is
 // settled.
 func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, error) {
+	if err := c.beforeAppend(ctx); err != nil {
+		return nil, err
+	}
 	future := c.raft.ApplyLog(raft.Log{Data: command, Extensions: table}, enqueueTimeout)
 	if err := c.waitForFuture(ctx, future); err != nil {
 		return nil, c.raftError(err)
@@ -113,7 +116,7 @@ func (c *Cluster) apply(ctx context.Context, command, table []byte) ([]byte, err
 		if err := c.reads.WaitSettled(ctx, min(future.Index(), c.cfg.FSM.VisibleIndex())); err != nil {
 			return nil, fmt.Errorf("%w: the command is committed, but a node with a read lease may not have it: %v", errUnconfirmed, err) //nolint:errorlint // ErrNoLeader would say that nothing was done
 		}
-		return response, nil
+		return c.beforeAnswer(ctx, future.Index(), command, response)
 	default: // the command is committed, but this node fails. Another one may be able to answer
 		return nil, fmt.Errorf("%w: node %d cannot apply the command: %v", errUnconfirmed, c.cfg.Number, response)
 	}

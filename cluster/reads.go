@@ -27,7 +27,7 @@ func (c *Cluster) ReadIndex(ctx context.Context) error { return c.reads.ReadInde
 func (c *Cluster) newReads() *reads.Protocol {
 	return reads.New(c.ctx, reads.Config{
 		ID: string(c.id), Raft: readsAdapter{c}, Network: readsAdapter{c}, State: c.cfg.FSM,
-		Leases: c.cfg.ReadLeases, Timeout: c.cfg.callTimeout, Clock: c.cfg.LeaseClock,
+		Leases: c.cfg.ReadLeases, Timeout: c.cfg.callTimeout, Clock: c.cfg.LeaseClock, Sites: c.cfg.Sites,
 	})
 }
 

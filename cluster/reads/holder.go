@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// renewAfter is the age of a lease at which a read asks for the next one. So a node without readers
-// soon has none.
+// renewAfter is the age of a short lease at which a read asks for the next one. So a node without readers
+// soon has none, unless KeepLease runs.
 const renewAfter = LeaseTime / 3
 
 // holder is what a node knows about its own lease.
@@ -29,6 +29,7 @@ type holder struct {
 type lease struct {
 	index uint64
 	until time.Duration
+	kind  leaseKind
 }
 
 // View is a snapshot of the state.
@@ -140,11 +141,31 @@ func (p *Protocol) hasLease() bool {
 	if now >= h.until || h.isReleased {
 		return false
 	}
-	if now-h.askedAt >= renewAfter {
+	if now-h.askedAt >= h.granted.kind.scale(renewAfter) {
 		h.askedAt = now
 		h.clientRounds.start()
 	}
 	return true
+}
+
+// KeepLease renews this node's lease also while nobody reads, until ctx ends. Then no read waits
+// for a lease, but every change waits for this node.
+func (p *Protocol) KeepLease(ctx context.Context) {
+	for h := &p.holder; ctx.Err() == nil; {
+		now := p.cfg.Clock()
+		h.mu.Lock()
+		interval := h.granted.kind.scale(renewAfter)
+		if now-h.askedAt >= interval {
+			h.askedAt = now
+			h.clientRounds.start()
+		}
+		pause := h.askedAt + interval - now
+		h.mu.Unlock()
+		select {
+		case <-time.After(max(pause, time.Millisecond)):
+		case <-ctx.Done():
+		}
+	}
 }
 
 // beginLease lets the granted lease count, if the node has applied its index (rule 5). The caller
@@ -160,7 +181,7 @@ func (p *Protocol) mayHoldLease() bool {
 	h, now := &p.holder, p.cfg.Clock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.askedAt != 0 && now-h.askedAt < 2*WaitTime // the request may have been slow
+	return h.askedAt != 0 && now-h.askedAt < 2*h.granted.kind.scale(WaitTime) // the request may have been slow
 }
 
 // askForClients is one round for clients. It returns the index that they must see.
@@ -176,13 +197,13 @@ func (p *Protocol) askForClients() (uint64, error) {
 		return p.askLeader(forClients)
 	}
 	a, err := p.call(p.ctx, request{Purpose: forLease, Applied: p.cfg.State.AppliedIndex()})
-	if err != nil || !a.Granted {
+	if err != nil || a.Granted == noLease {
 		return a.Index, err
 	}
 	applied := p.cfg.State.AppliedIndex()
 	h.mu.Lock()
 	h.beginLease(applied)
-	h.granted = lease{a.Index, askedAt + LeaseTime}
+	h.granted = lease{a.Index, askedAt + a.Granted.scale(LeaseTime), a.Granted}
 	h.askedAt = max(h.askedAt, askedAt)
 	h.mu.Unlock()
 	h.reports.start() // if the request was slow, the node has not reported what it applied meanwhile

@@ -12,6 +12,7 @@ import (
 
 const (
 	overdueAfter = 50 * time.Millisecond // a node that has not applied a command after this time gets no lease (rule 14)
+	overdueTrips = 4                     // so many round trips between sites are added to overdueAfter
 	pollInterval = 5 * time.Millisecond  // how often a leader that waits looks whether a lease is over
 	lateVoteTime = time.Second           // how long the other voters may answer after a majority has. An abandoned call would cost its connection
 	maxProcesses = 4                     // how many processes of one node a leader remembers
@@ -19,7 +20,7 @@ const (
 
 // leader is what a node knows as the leader.
 type leader struct {
-	plainRounds, leaseRounds batcher // ask the voters, and return the term that they have confirmed
+	rounds [longLease + 1]batcher // by leaseKind. They ask the voters, and return the term that they have confirmed
 
 	mu        sync.Mutex
 	suspended int // number of callers of SuspendLeases that have not resumed yet
@@ -46,11 +47,11 @@ type applied struct {
 }
 
 // age notes that the commands up to visible are applied, and updates overdue.
-func (l *leadership) age(visible uint64, now time.Duration) {
+func (l *leadership) age(visible uint64, now, roundTrip time.Duration) {
 	if last := len(l.recent) - 1; visible > l.overdue && (last < 0 || visible > l.recent[last].index) {
 		l.recent = append(l.recent, applied{visible, now})
 	}
-	for len(l.recent) > 0 && now-l.recent[0].at >= overdueAfter {
+	for len(l.recent) > 0 && now-l.recent[0].at >= overdueAfter+overdueTrips*roundTrip {
 		l.overdue, l.recent = l.recent[0].index, l.recent[1:]
 	}
 }
@@ -76,7 +77,7 @@ func (l *leader) inTerm(term uint64, now time.Duration, f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.term < term {
-		l.leadership = leadership{term: term, earlierLeases: now + WaitTime, holders: map[process]*holding{}}
+		l.leadership = leadership{term: term, earlierLeases: now + WaitTime + longExtra, holders: map[process]*holding{}}
 	}
 	if l.term == term {
 		f()
@@ -101,7 +102,7 @@ func (p *Protocol) HandleRequest(ctx context.Context, from string, body []byte) 
 	}
 	var a answer
 	term, isLeader := p.whileLeading(func(l *leader, now time.Duration) { // rule 2: this comes before the index is read
-		a.Granted = l.note(process{from, r.Process}, r, now, r.Process == p.process)
+		a.Granted = l.note(process{from, r.Process}, r, now, p.cfg.Sites.RoundTrip(), r.Process == p.process)
 	})
 	switch {
 	case !isLeader:
@@ -116,30 +117,33 @@ func (p *Protocol) HandleRequest(ctx context.Context, from string, body []byte) 
 	if err != nil {
 		return nil, err
 	}
-	a.Settled, _ = p.settled.get()
+	a.Settled = p.Settled()
 	return encode(a), nil
 }
 
-// note remembers what a process has applied. It reports whether the process gets a lease. isOwn
+// note remembers what a process has applied. It returns the lease that the process gets. isOwn
 // says that it is the leader itself, for which nobody need wait: only what it has applied can be
 // settled.
-func (l *leader) note(who process, r request, now time.Duration, isOwn bool) (granted bool) {
-	granted = r.Purpose == forLease && l.suspended == 0
+func (l *leader) note(who process, r request, now, roundTrip time.Duration, isOwn bool) leaseKind {
+	kind := leaseFor(roundTrip)
+	until := now + kind.scale(WaitTime)
+	granted := r.Purpose == forLease && l.suspended == 0
 	if !isOwn && (granted || r.Purpose == forReport) {
 		h := l.holdingOf(who, now)
 		if h == nil {
-			return false
+			return noLease
 		}
-		l.age(0, now)
-		h.applied, h.keepUntil = max(h.applied, r.Applied), max(h.keepUntil, now+WaitTime)
+		l.age(0, now, roundTrip)
+		h.applied, h.keepUntil = max(h.applied, r.Applied), max(h.keepUntil, until)
 		if granted = granted && h.applied >= l.overdue; granted {
-			h.leaseUntil = max(h.leaseUntil, now+WaitTime)
+			h.leaseUntil = max(h.leaseUntil, until)
 		}
 	}
-	if granted {
-		l.ownLeases = max(l.ownLeases, now+WaitTime)
+	if !granted {
+		return noLease
 	}
-	return granted
+	l.ownLeases = max(l.ownLeases, until)
+	return kind
 }
 
 // holdingOf returns the entry of a process, or nil if its node has too many.
@@ -159,7 +163,7 @@ func (l *leader) holdingOf(who process, now time.Duration) *holding {
 
 // confirmedIndex returns the index that a reader must have applied. It returns ErrNotLeader unless
 // a majority confirms that this node still leads in term.
-func (p *Protocol) confirmedIndex(ctx context.Context, term uint64, why purpose, isLease bool) (index uint64, err error) {
+func (p *Protocol) confirmedIndex(ctx context.Context, term uint64, why purpose, kind leaseKind) (index uint64, err error) {
 	if err := p.applyOwnEntry(ctx, term); err != nil {
 		return 0, fmt.Errorf("%w: %w", ErrNotLeader, err)
 	}
@@ -170,10 +174,7 @@ func (p *Protocol) confirmedIndex(ctx context.Context, term uint64, why purpose,
 			return 0, err
 		}
 	}
-	rounds := &p.leader.plainRounds
-	if isLease {
-		rounds = &p.leader.leaseRounds
-	}
+	rounds := &p.leader.rounds[kind]
 	confirmed, err := rounds.join(ctx) // rule 4
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", ErrNotLeader, err)
@@ -201,7 +202,7 @@ func (p *Protocol) applyOwnEntry(ctx context.Context, term uint64) error {
 // askVoters returns the term of this leader as soon as a majority of the voters is in it, and an
 // error as soon as that is impossible. Then no other leader had been elected when the call began.
 // Raft's VerifyLeader is not enough: it also counts acknowledgements from before the call.
-func (p *Protocol) askVoters(isLease bool) (uint64, error) {
+func (p *Protocol) askVoters(kind leaseKind) (uint64, error) {
 	term, isLeader := p.cfg.Raft.Term()
 	if !isLeader {
 		return 0, ErrNotLeader
@@ -216,7 +217,7 @@ func (p *Protocol) askVoters(isLease bool) (uint64, error) {
 	defer func() { time.AfterFunc(lateVoteTime, cancel) }()
 	for _, id := range voters {
 		go func() {
-			v, err := p.askVoter(ctx, id, question{term, isLease})
+			v, err := p.askVoter(ctx, id, question{term, kind})
 			results <- result{v, err}
 		}()
 	}
@@ -229,7 +230,7 @@ func (p *Protocol) askVoters(isLease bool) (uint64, error) {
 		if r := <-results; r.err != nil {
 			failures = append(failures, r.err)
 		} else {
-			confirmed, youngest = confirmed+1, min(youngest, max(r.Age, 0))
+			confirmed, youngest = confirmed+1, min(youngest, max(r.Age, -longExtra))
 		}
 	}
 	// Each earlier lease was confirmed by a majority, and so by one of these voters (rule 11).
@@ -262,18 +263,18 @@ func (p *Protocol) settle() (earlierAreOver, isLeader bool) {
 	// node does not know.
 	visible, settled := p.cfg.State.VisibleIndex(), p.cfg.State.AppliedIndex()
 	_, isLeader = p.whileLeading(func(l *leader, now time.Duration) {
-		l.age(visible, now)
+		l.age(visible, now, p.cfg.Sites.RoundTrip())
 		for _, h := range l.holders {
 			if now < h.leaseUntil { // rule 8
 				settled = min(settled, h.applied)
 			}
 		}
 		if earlierAreOver = now >= l.earlierLeases; !earlierAreOver && !l.hasAskedAges {
-			l.plainRounds.start()
+			l.rounds[noLease].start()
 		}
 	})
 	if earlierAreOver {
-		p.settled.raise(settled)
+		p.settled.raise(p.cfg.Sites.Settleable(settled))
 	}
 	return earlierAreOver, isLeader
 }

@@ -29,24 +29,30 @@ type request struct {
 type answer struct {
 	Index   uint64
 	Settled uint64
-	Granted bool // the node has the lease
+	Granted leaseKind
 }
 
 // question is what the leader asks a voter.
 type question struct {
-	Term    uint64
-	IsLease bool // the leader grants a lease if a majority is in this term
+	Term  uint64
+	Lease leaseKind // what the leader grants if a majority is in this term
 }
 
 // vote is what the voter sends back.
 type vote struct {
 	Term uint64
-	Age  time.Duration // since the voter last confirmed a lease in an earlier term than that of the question
+	Age  time.Duration // since the voter last confirmed a lease in an earlier term than that of the question; longExtra less for a long one
 }
 
 type message interface {
 	request | answer | question | vote
+	isValid() bool
 }
+
+func (r request) isValid() bool  { return r.Purpose >= forReadIndex && r.Purpose <= forReport }
+func (a answer) isValid() bool   { return a.Granted <= longLease }
+func (q question) isValid() bool { return q.Lease <= longLease }
+func (vote) isValid() bool       { return true }
 
 // encode returns the fields of a message one after the other, big endian.
 func encode[M message](m M) []byte {
@@ -56,11 +62,8 @@ func encode[M message](m M) []byte {
 
 // decode accepts only what encode returns.
 func decode[M message](b []byte) (m M, err error) {
-	if _, err := binary.Decode(b, binary.BigEndian, &m); err != nil || !bytes.Equal(encode(m), b) {
+	if _, err := binary.Decode(b, binary.BigEndian, &m); err != nil || !bytes.Equal(encode(m), b) || !m.isValid() {
 		return *new(M), fmt.Errorf("invalid %T of %d bytes", m, len(b))
-	}
-	if r, ok := any(m).(request); ok && (r.Purpose < forReadIndex || r.Purpose > forReport) {
-		return *new(M), fmt.Errorf("invalid request: its purpose is %d", r.Purpose)
 	}
 	return m, nil
 }

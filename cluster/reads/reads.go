@@ -27,7 +27,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// All nodes of a cluster must have the same two values, so they are not configurable.
+// All nodes of a cluster must have the same two values, so they are not configurable. Between
+// distant sites both are four times as long.
 const (
 	// LeaseTime is how long a holder reads, by its own clock.
 	LeaseTime = 240 * time.Millisecond
@@ -42,7 +43,7 @@ var (
 	ErrNoLeader  = errors.New("this node can reach no leader of the cluster: check that more than half of the members run and are connected")
 )
 
-// Config is what a Protocol needs. All fields but Clock are required.
+// Config is what a Protocol needs. All fields but Clock and Sites are required.
 type Config struct {
 	ID      string // of this node, as Raft.Voters names it
 	Raft    Raft
@@ -57,6 +58,8 @@ type Config struct {
 	// Clock returns the time since any fixed moment. It must also count while the machine sleeps.
 	// Default: BootTime.
 	Clock func() time.Duration
+	// Sites fits leases to the distance between nodes, and limits what is settled. Default: none.
+	Sites Sites
 }
 
 // Raft is what this package needs from the node's consensus module: its term, the commit index,
@@ -113,14 +116,21 @@ func New(ctx context.Context, c Config) *Protocol {
 	if c.Clock == nil {
 		c.Clock = BootTime
 	}
+	if c.Sites == nil {
+		c.Sites = noSites{}
+	}
 	p := &Protocol{cfg: c, ctx: ctx, process: rand.Uint64()} //nolint:gosec // it must only differ from those of earlier processes
 	p.settled.changed = make(chan struct{})
 	p.voter.earlier = c.Clock() // an earlier process may have confirmed a lease just before (rule 11)
+	if c.Sites.Exist() {
+		p.voter.earlier += longExtra
+	}
 	p.holder.indexRounds = batcher{limit: maxRounds, round: func() (uint64, error) { return p.askLeader(forReadIndex) }}
 	p.holder.clientRounds = batcher{limit: maxRounds, round: p.askForClients}
 	p.holder.reports = batcher{limit: 1, round: p.report}
-	p.leader.plainRounds = batcher{limit: maxRounds, round: func() (uint64, error) { return p.askVoters(false) }}
-	p.leader.leaseRounds = batcher{limit: maxRounds, round: func() (uint64, error) { return p.askVoters(true) }}
+	for kind := range longLease + 1 {
+		p.leader.rounds[kind] = batcher{limit: maxRounds, round: func() (uint64, error) { return p.askVoters(kind) }}
+	}
 	return p
 }
 
@@ -163,6 +173,13 @@ func (p *Protocol) WaitSettled(ctx context.Context, index uint64) error {
 			}
 		}
 	}
+}
+
+// Settled returns the index up to which this node knows that all commands are settled. The node may
+// not have applied them yet.
+func (p *Protocol) Settled() uint64 {
+	index, _ := p.settled.get()
+	return index
 }
 
 // settledIndex is the index up to which this node knows that all commands are settled.

@@ -11,7 +11,7 @@ import (
 // tests/readsim has the tests of the rules.
 
 func FuzzMessages(f *testing.F) {
-	for _, seed := range [][]byte{encode(request{forLease, 1, 2, 3}), encode(answer{1, 2, true}), encode(question{1, true}), encode(vote{1, time.Second})} {
+	for _, seed := range [][]byte{encode(request{forLease, 1, 2, 3}), encode(answer{1, 2, shortLease}), encode(question{1, longLease}), encode(vote{1, time.Second})} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -55,11 +55,12 @@ func TestALeaderRemembersFewProcessesOfANode(t *testing.T) {
 	var l leader
 	l.inTerm(1, 0, func() {
 		for number := range uint64(2 * maxProcesses) {
-			if granted := l.note(process{"a", number}, request{Purpose: forLease}, 0, false); granted != (number < maxProcesses) {
+			if granted := l.note(process{"a", number}, request{Purpose: forLease}, 0, 0, false) != noLease; granted != (number < maxProcesses) {
 				t.Errorf("process %d gets a lease: %v", number, granted)
 			}
 		}
-		if !l.note(process{"b", 0}, request{Purpose: forLease}, 0, false) || !l.note(process{"a", 99}, request{Purpose: forLease}, WaitTime+1, false) {
+		if l.note(process{"b", 0}, request{Purpose: forLease}, 0, 0, false) == noLease ||
+			l.note(process{"a", 99}, request{Purpose: forLease}, WaitTime+1, 0, false) == noLease {
 			t.Error("another node, or the same one later, gets no lease")
 		}
 	})

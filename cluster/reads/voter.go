@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// voter remembers when this node last confirmed a lease. Times are those of Config.Clock.
+// voter remembers when this node last confirmed a lease. Times are those of Config.Clock. A long
+// lease counts as a short one that was confirmed longExtra later.
 type voter struct {
 	mu      sync.Mutex
 	term    uint64        // the newest term that the node has confirmed
@@ -25,6 +26,9 @@ func (p *Protocol) HandleQuestion(body []byte) ([]byte, error) {
 // answerQuestion reads the term with the lock held. Otherwise a new leader could ask between the
 // reading of the old term and the note about its lease.
 func (p *Protocol) answerQuestion(q question) vote {
+	if q.Lease == longLease && !p.cfg.Sites.Exist() { // rule 15
+		return vote{}
+	}
 	v, now := &p.voter, p.cfg.Clock()
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -35,8 +39,8 @@ func (p *Protocol) answerQuestion(q question) vote {
 	if v.term < term {
 		v.term, v.current, v.earlier = term, 0, max(v.earlier, v.current)
 	}
-	if q.IsLease {
-		v.current = max(v.current, now)
+	if q.Lease != noLease {
+		v.current = max(v.current, now+q.Lease.scale(WaitTime)-WaitTime)
 	}
 	return vote{Term: term, Age: now - v.earlier}
 }

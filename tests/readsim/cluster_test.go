@@ -55,6 +55,8 @@ type node struct {
 
 	rate        float64 // of its clock
 	usesLeases  bool
+	keepsLease  bool
+	sites       sites
 	pausedUntil time.Time
 	stalls      float64                 // the probability with which a goroutine gets no processor for a long time
 	applyDelay  time.Duration           // for each batch of entries
@@ -129,8 +131,11 @@ func (w *world) upTo(most time.Duration) time.Duration {
 func (n *node) restart() {
 	p := &process{n: n}
 	p.ctx, p.kill = context.WithCancel(n.w.ctx)
-	p.reads = reads.New(p.ctx, reads.Config{ID: n.id, Raft: p, State: p, Network: p, Leases: n.usesLeases, Timeout: time.Second, Clock: p.clock})
+	p.reads = reads.New(p.ctx, reads.Config{ID: n.id, Raft: p, State: p, Network: p, Leases: n.usesLeases, Timeout: time.Second, Clock: p.clock, Sites: &n.sites})
 	n.w.locked(func() { n.process, p.startedAt = p, n.newestCommand(n.applied, false) })
+	if n.keepsLease {
+		go p.reads.KeepLease(p.ctx)
+	}
 }
 
 // crash ends the process of a node. Its state loses the last entries, which were not on the disk.

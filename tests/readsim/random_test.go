@@ -94,6 +94,12 @@ func TestReadsAreLinearizable(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, seed, 3+2*int(seed%2), 3, func(n *node) {
 				n.rate, n.usesLeases = 0.9+0.2*float64(n.w.random.IntN(2)), n.w.random.IntN(6) > 0
+				if seed%5 == 0 { // a cluster with sites, in which one node would grant short leases
+					n.sites.exist.Store(true)
+					if n.keepsLease = n.id != "1"; n.id != "2" {
+						n.grantLongLeases()
+					}
+				}
 			})
 			w.runWithFaults()
 			w.locked(func() {
