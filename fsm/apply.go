@@ -239,6 +239,10 @@ func (c *Group) hasOldBlobs(now *Cluster) bool {
 	return slices.ContainsFunc(c.Commands, func(g GroupedCommand) bool { return isLateWrite(g.Command, now) })
 }
 
+func (c *Group) isChange() bool {
+	return slices.ContainsFunc(c.Commands, func(g GroupedCommand) bool { return IsChange(g.Command) })
+}
+
 func (c *Group) apply(*tx) error {
 	if len(c.Commands) == 0 || len(c.Commands) > MaxGroupCommands {
 		return ErrInvalid.with("a group of %d commands, not 1 to %d", len(c.Commands), MaxGroupCommands)

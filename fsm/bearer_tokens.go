@@ -89,6 +89,7 @@ type NoteBearerToken struct {
 }
 
 func (c *NoteBearerToken) proposedAt() Time  { return c.Token.At }
+func (c *NoteBearerToken) isChange() bool    { return c.Token.Revoked }
 func (c *NoteBearerToken) changedKeys() []ID { return []ID{c.Token.APIKey} }
 
 func (c *NoteBearerToken) apply(t *tx) error {

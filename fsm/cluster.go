@@ -15,7 +15,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 11
+const FeatureLevel = 12
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -46,6 +46,9 @@ const IncrementLevel = 10
 // ProposalLevel is the feature level from which the cluster collects signatures, and remembers the
 // settings of its nodes.
 const ProposalLevel = 11
+
+// SiteLevel is the feature level from which nodes have sites, and the cluster has a site policy.
+const SiteLevel = 12
 
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {

@@ -17,73 +17,75 @@ import "reflect"
 //
 // TestEveryCommandIsDescribed fails if a column or a method is missing.
 var commandTypes = [...]commandType{
-	1:  {command: &Bootstrap{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	2:  {command: &RegisterUnit{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, audit: noIDs},
-	3:  {command: &SubmitOrder{}, level: 1, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
-	4:  {command: &SubmitStatement{}, level: 1, from: anyNode, check: signatures | timeNotAhead, disk: anyDisk, audit: noIDs},
-	5:  {command: &SubmitApproval{}, level: 1, from: anyNode, check: signatures | timeNotAhead, disk: anyDisk, audit: noIDs},
-	6:  {command: &AssignPartitions{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	7:  {command: &PutBatch{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	8:  {command: &FenceUnit{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	9:  {command: &RepairBlob{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	10: {command: &CreateKey{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, canGroup: true},
-	11: {command: &AddKeyVersion{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, canGroup: true},
-	12: {command: &CreateKeys{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, slow: true},
-	13: {command: &DeleteKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs, canGroup: true},
-	14: {command: &RestoreKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs, canGroup: true},
-	15: {command: &PurgeKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs, canGroup: true},
-	16: {command: &SweepPurged{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	17: {command: &CreateAPIKey{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
-	18: {command: &DeleteAPIKey{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
-	19: {command: &CreateToken{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
-	20: {command: &UseToken{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
-	21: {command: &RevokeToken{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	22: {command: &DigestState{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	23: {command: &RaiseFeatureLevel{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	24: {command: &RemoveUnit{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	25: {command: &SetThrottle{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	26: {command: &ClearCurrent{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, audit: noIDs},
-	27: {command: &DiscardForgedStatement{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, audit: noIDs},
-	28: {command: &Group{}, level: 1, from: anyNode, check: timesInGroup, disk: anyDisk, audit: noIDs},
-	29: {command: &SetUnitDown{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	30: {command: &DismissNotifications{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	31: {command: &AdvanceWebhook{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	32: {command: &AnnounceExpiry{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	33: {command: &UpdateKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs, canGroup: true},
-	34: {command: &UpdateInstance{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
-	35: {command: &ChangeVaults{}, level: 1, from: anyNode, check: timeIsNear, disk: freeDisk, audit: noIDs, canGroup: true},
-	36: {command: &ReplaceOwnKey{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	37: {command: &RemoveOwnVersions{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	38: {command: &StartCleanup{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	39: {command: &FinishCleanup{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	40: {command: &StartStandingRotation{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	41: {command: &CancelStandingRotation{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	42: {command: &ExpireStandingOrder{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	43: {command: &ReportStall{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	44: {command: &CountEncryptions{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	45: {command: &NoteBackup{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	46: {command: &Retag{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	47: {command: &FinishReplacement{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	48: {command: &RevokeCertificate{}, level: AccessLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
-	49: {command: &PutSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
-	50: {command: &DeleteSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
-	51: {command: &NoteBearerToken{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
-	52: {command: &RevokeBearerTokens{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: keyIDs},
-	53: {command: &NoteAPIKeyUses{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
-	54: {command: &TrimKey{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
-	55: {command: &CreateKeyWithVersions{}, level: TransitLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs, slow: true},
-	56: {command: &RenewBearerToken{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: keyIDs},
-	57: {command: &CopyKey{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs},
-	58: {command: &SetBridge{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, audit: keyIDs},
-	59: {command: &RememberDataKey{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, audit: keyIDs},
-	60: {command: &CountBridgeFailures{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	61: {command: &SetDataKeyLimit{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
-	62: {command: &TakeKey{}, level: IncrementLevel, from: anyNode, check: noCheck, disk: freeDisk, audit: keyIDs},
-	63: {command: &PutProposal{}, level: ProposalLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, audit: noIDs},
-	64: {command: &EndProposal{}, level: ProposalLevel, from: anyNode, check: timeIsNear, disk: anyDisk, audit: noIDs},
-	65: {command: &NoteProposal{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	66: {command: &NoteSetting{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, audit: noIDs},
-	67: {command: &AcceptGaps{}, level: ProposalLevel, from: anyNode, check: noCheck, disk: anyDisk, audit: noIDs},
+	1:  {command: &Bootstrap{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	2:  {command: &RegisterUnit{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, sites: noChange, audit: noIDs},
+	3:  {command: &SubmitOrder{}, level: 1, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, sites: aChange, audit: noIDs},
+	4:  {command: &SubmitStatement{}, level: 1, from: anyNode, check: signatures | timeNotAhead, disk: anyDisk, sites: noChange, audit: noIDs},
+	5:  {command: &SubmitApproval{}, level: 1, from: anyNode, check: signatures | timeNotAhead, disk: anyDisk, sites: aChange, audit: noIDs},
+	6:  {command: &AssignPartitions{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	7:  {command: &PutBatch{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	8:  {command: &FenceUnit{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	9:  {command: &RepairBlob{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	10: {command: &CreateKey{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	11: {command: &AddKeyVersion{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	12: {command: &CreateKeys{}, level: 1, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs, slow: true},
+	13: {command: &DeleteKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	14: {command: &RestoreKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	15: {command: &PurgeKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	16: {command: &SweepPurged{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	17: {command: &CreateAPIKey{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: keyIDs},
+	18: {command: &DeleteAPIKey{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: keyIDs},
+	19: {command: &CreateToken{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: noChange, audit: noIDs},
+	20: {command: &UseToken{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: noChange, audit: noIDs},
+	21: {command: &RevokeToken{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	22: {command: &DigestState{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	23: {command: &RaiseFeatureLevel{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: aChange, audit: noIDs},
+	24: {command: &RemoveUnit{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	25: {command: &SetThrottle{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	26: {command: &ClearCurrent{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, sites: aChange, audit: noIDs},
+	27: {command: &DiscardForgedStatement{}, level: 1, from: anyNode, check: signatures, disk: anyDisk, sites: noChange, audit: noIDs},
+	28: {command: &Group{}, level: 1, from: anyNode, check: timesInGroup, disk: anyDisk, sites: aChange, audit: noIDs},
+	29: {command: &SetUnitDown{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	30: {command: &DismissNotifications{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	31: {command: &AdvanceWebhook{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	32: {command: &AnnounceExpiry{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	33: {command: &UpdateKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	34: {command: &UpdateInstance{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs},
+	35: {command: &ChangeVaults{}, level: 1, from: anyNode, check: timeIsNear, disk: freeDisk, sites: aChange, audit: noIDs, canGroup: true},
+	36: {command: &ReplaceOwnKey{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	37: {command: &RemoveOwnVersions{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	38: {command: &StartCleanup{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	39: {command: &FinishCleanup{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	40: {command: &StartStandingRotation{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: aChange, audit: noIDs},
+	41: {command: &CancelStandingRotation{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	42: {command: &ExpireStandingOrder{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	43: {command: &ReportStall{}, level: 2, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	44: {command: &CountEncryptions{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	45: {command: &NoteBackup{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	46: {command: &Retag{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	47: {command: &FinishReplacement{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	48: {command: &RevokeCertificate{}, level: AccessLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, sites: aChange, audit: noIDs},
+	49: {command: &PutSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: keyIDs},
+	50: {command: &DeleteSignIn{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: keyIDs},
+	51: {command: &NoteBearerToken{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs},
+	52: {command: &RevokeBearerTokens{}, level: AccessLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: keyIDs},
+	53: {command: &NoteAPIKeyUses{}, level: AccessLevel, from: anyNode, check: timeIsNear, disk: anyDisk, sites: noChange, audit: noIDs},
+	54: {command: &TrimKey{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs},
+	55: {command: &CreateKeyWithVersions{}, level: TransitLevel, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs, slow: true},
+	56: {command: &RenewBearerToken{}, level: TransitLevel, from: anyNode, check: timeIsNear, disk: anyDisk, sites: noChange, audit: keyIDs},
+	57: {command: &CopyKey{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs},
+	58: {command: &SetBridge{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, sites: aChange, audit: keyIDs},
+	59: {command: &RememberDataKey{}, level: MigrationLevel, from: anyNode, check: timeIsNear, disk: freeDisk, sites: aChange, audit: keyIDs},
+	60: {command: &CountBridgeFailures{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	61: {command: &SetDataKeyLimit{}, level: MigrationLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: noIDs},
+	62: {command: &TakeKey{}, level: IncrementLevel, from: anyNode, check: noCheck, disk: freeDisk, sites: aChange, audit: keyIDs},
+	63: {command: &PutProposal{}, level: ProposalLevel, from: anyNode, check: signatures | timeIsNear, disk: anyDisk, sites: noChange, audit: noIDs},
+	64: {command: &EndProposal{}, level: ProposalLevel, from: anyNode, check: timeIsNear, disk: anyDisk, sites: noChange, audit: noIDs},
+	65: {command: &NoteProposal{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	66: {command: &NoteSetting{}, level: ProposalLevel, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	67: {command: &AcceptGaps{}, level: ProposalLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: noIDs},
+	68: {command: &SetSitePolicy{}, level: SiteLevel, from: anyNode, check: timeNotAhead, disk: anyDisk, sites: noChange, audit: noIDs},
+	69: {command: &NoteSiteLink{}, level: SiteLevel, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.
@@ -96,6 +98,7 @@ type commandType struct {
 	from  proposerRule
 	check leaderChecks
 	disk  diskRule
+	sites siteRule
 	audit auditRule
 
 	canGroup bool // the command is small and changes one key, so it can be part of a Group
@@ -130,6 +133,17 @@ const (
 	freeDisk          // the command adds data. It may implement spaceTaker to make exceptions
 )
 
+// siteRule says whether a command is a change: something that a takeover by another site must not
+// lose (rule 126). Never alter the rule of a released command, since all nodes must agree on it.
+type siteRule uint8
+
+const (
+	// noChange is for a command that only observes, that the other site would repeat by itself, or
+	// whose effect no restore keeps.
+	noChange siteRule = iota + 1
+	aChange           // the command may implement partialChange to make exceptions
+)
+
 // auditRule says what the audit log's entry names if a program has caused the command.
 type auditRule uint8
 
@@ -157,6 +171,10 @@ type (
 	spaceTaker interface {
 		// takesDiskSpace reports whether a nearly full disk rejects this very command.
 		takesDiskSpace() bool
+	}
+	partialChange interface {
+		// isChange reports whether this very command is a change.
+		isChange() bool
 	}
 	keyChanger interface {
 		// changedKeys returns the ids of the keys or API keys that the command changes.
@@ -250,6 +268,13 @@ func CheckedTimes(c Command) (times []CheckedTime) {
 func TakesDiskSpace(c Command) bool {
 	taker, hasExceptions := c.(spaceTaker)
 	return typeOf(c).disk == freeDisk && (!hasExceptions || taker.takesDiskSpace())
+}
+
+// IsChange reports whether a takeover by another site must not lose the command. See
+// Sites.RefusesChanges.
+func IsChange(c Command) bool {
+	partial, hasExceptions := c.(partialChange)
+	return typeOf(c).sites == aChange && (!hasExceptions || partial.isChange())
 }
 
 // ChangedKeys returns the ids of the keys or API keys that the audit log names for the command.

@@ -25,6 +25,8 @@ func problemsOf(row commandType) (problems []string) {
 		"set from: may only the leader propose it?":    row.from == 0,
 		"set check: has it signatures, or a time?":     row.check == 0,
 		"set disk: does a nearly full disk reject it?": row.disk == 0,
+		"set sites: may a takeover lose it?":           row.sites == 0,
+		"isChange needs aChange":                       implements[partialChange](c) && row.sites != aChange,
 		"set audit: does the audit log name its keys?": row.audit == 0,
 		"noCheck excludes other checks":                row.check&noCheck != 0 && row.check != noCheck,
 		"leaderOnly needs noCheck":                     row.from == leaderOnly && row.needsVerification(),
@@ -105,8 +107,8 @@ type undescribed struct{ Keys []*CreateKey }
 func (*undescribed) apply(*tx) error { return nil }
 
 func TestAnUndescribedCommandIsFound(t *testing.T) {
-	if problems := problemsOf(commandType{command: &undescribed{}}); len(problems) != 6 {
-		t.Errorf("five columns and the methods for key material are missing, but the problems are %q", problems)
+	if problems := problemsOf(commandType{command: &undescribed{}}); len(problems) != 7 {
+		t.Errorf("six columns and the methods for key material are missing, but the problems are %q", problems)
 	}
 }
 

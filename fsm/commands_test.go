@@ -141,6 +141,8 @@ func sampleCommands() []sample {
 		{"fc880b86f33f7e6f", &PutProposal{Messages: [][]byte{{129}}, Administrators: []byte{130}, At: 131, By: "b"}},
 		{"d8aea063a3d4d2ec", &EndProposal{ID: digest, At: 132, By: "b", Submitted: true, OnlyIfDue: true}},
 		{"93c4a2aec7549ad9", &NoteProposal{ID: digest, Problem: "p"}},
+		{"e377376977c5cba8", &SetSitePolicy{Policy: SitePolicy{Leader: "a", SecondSite: SecondSiteRequired}, At: 133}},
+		{"79449f3cb336af79", &NoteSiteLink{Down: true, Confirmed: SitePosition{134, 135, 136}, At: 137}},
 	}
 }
 

@@ -168,6 +168,8 @@ var (
 	ErrProposalEnded    = newError(211, "the proposal has ended")
 	ErrTooManyProposals = newError(212, "too many proposals are open")
 	ErrOrderSequence    = newError(213, "the order before this one is not complete")
+
+	ErrSecondSite = newError(220, "the link to the second site is down, and the site policy refuses changes without it")
 )
 
 // Errors of Store and View. They are not results of commands.

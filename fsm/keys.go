@@ -104,6 +104,9 @@ func (c *CreateKey) levelOfContent() uint32 {
 	return levelIf(c.Metadata.Transit != TransitSettings{}, TransitLevel)
 }
 
+// isChange is false for Tumbler's own keys, without which nobody could sign in.
+func (c *CreateKey) isChange() bool { return c.Class != ClassSystem }
+
 func (c *CreateKey) apply(t *tx) error {
 	k, err := c.check(t)
 	if err != nil {

@@ -31,7 +31,7 @@ const (
 // recordKinds describes all kinds of records. A new kind needs only the next number, a name and a
 // level:
 //
-//	13: {name: "note", level: 12},
+//	13: {name: "note", level: 13},
 //
 // The state then assumes that such a record has key material. Backups, increments and rescues keep
 // its newest revision, and it gets a new tag after a break-in. An intake, and a node that sets keys

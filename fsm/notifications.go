@@ -28,6 +28,7 @@ type Notification struct {
 	Expires     Time             `cbor:"9,keyasint,omitempty"` // when the certificate expires that the notification is about
 	Key         ID               `cbor:"10,keyasint,omitzero"` // the key that the notification is about
 	Stall       *Stall           `cbor:"11,keyasint,omitzero"` // why the order stalls
+	SecondSite  SecondSite       `cbor:"12,keyasint,omitzero"` // of the site policy at that time
 }
 
 // NotificationKind says what has happened. The state contains the numbers: never use one again for
@@ -59,12 +60,15 @@ const (
 	KeyWearing            NotificationKind = 20 // see EncryptionLimit. Keys has the number of messages
 	SignaturesNeeded      NotificationKind = 21 // Order is the ID of a proposal
 	ProposalEnded         NotificationKind = 22 // likewise; it was not carried out
+	SiteLinkDown          NotificationKind = 23 // see NoteSiteLink
+	SiteLinkUp            NotificationKind = 24
+	SitePolicyWeakened    NotificationKind = 25 // a takeover can lose more than before
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
 	"cleanup-complete", "standing-order-started", "standing-order-ended", "standing-rotation-stuck",
-	"rotation-stalled", "rotation-waiting", "key-wearing", "signatures-needed", "proposal-ended"}
+	"rotation-stalled", "rotation-waiting", "key-wearing", "signatures-needed", "proposal-ended", "site-link-down", "site-link-up", "site-policy-weakened"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

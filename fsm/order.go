@@ -29,6 +29,13 @@ func (c *SubmitOrder) levelOfContent() uint32 {
 	return levelIf(err == nil && o.RetiredKey == order.AfterBreakIn, RetirementLevel)
 }
 
+// isChange is false for the orders whose effect no restore keeps. With them administrators stop
+// rotations, and replace the nodes of a lost site.
+func (c *SubmitOrder) isChange() bool {
+	o, _, err := decodeOrder(c.Order)
+	return err != nil || !slices.Contains([]order.Kind{order.Cancel, order.EndStanding, order.Enroll, order.Unenroll, order.Recover}, o.Kind)
+}
+
 func (c *SubmitOrder) apply(t *tx) error {
 	o, digest, err := decodeOrder(c.Order)
 	if err != nil {

@@ -23,6 +23,9 @@ type ChangeVaults struct {
 	Keys   []*CreateKey     `cbor:"4,keyasint,omitempty"` // the keys of new records, with their ids: for instance the KEK of a vault
 	By     string           `cbor:"5,keyasint"`
 	At     Time             `cbor:"6,keyasint"`
+	// Bookkeeping says that the command is no change, see IsChange: for instance, it counts a wrong
+	// PIN. It needs SiteLevel.
+	Bookkeeping bool `cbor:"7,keyasint,omitzero"`
 	// Grows says that a KMIP object gets more attributes. Only the proposer needs that, see
 	// TakesDiskSpace.
 	Grows bool `cbor:"-"`
@@ -43,8 +46,10 @@ func (c *ChangeVaults) levelOfContent() (level uint32) {
 			level = max(level, kind.row().level)
 		}
 	}
-	return level
+	return max(level, levelIf(c.Bookkeeping, SiteLevel))
 }
+
+func (c *ChangeVaults) isChange() bool { return !c.Bookkeeping && !isBookkeeping(c) }
 
 func (c *ChangeVaults) takesDiskSpace() bool {
 	if len(c.Put) == 0 {
@@ -175,6 +180,9 @@ func (t *tx) storeRecord(before, after *VaultRecord) {
 	if isNew || before.KeyVersion != after.KeyVersion || before.Name != after.Name {
 		t.putBytes(after.nameKey(), after.nameValue())
 	}
+	if isNew && t.tracksEntryOf(after) {
+		t.put(dbKey(prefixRecordEntry, after.ID[:]), t.index)
+	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
 	t.countObject(before, after)
 }
@@ -217,6 +225,9 @@ func (c *ChangeVaults) delete(t *tx, want RecordRevision, deleted map[ID]bool) e
 func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 	for _, key := range r.indexKeys() {
 		t.remove(key)
+	}
+	if t.tracksEntryOf(r) {
+		t.remove(dbKey(prefixRecordEntry, r.ID[:]))
 	}
 	t.remove(dbKey(prefixVaultRecord, r.ID[:]))
 	t.countObject(r, &VaultRecord{})

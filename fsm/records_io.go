@@ -75,6 +75,9 @@ const (
 
 	prefixProposal   byte = 'Z' // ProposalRecord.ID → ProposalRecord
 	prefixRevocation byte = 'C' // fingerprint of a key → Revocation
+
+	prefixSites       byte = 'P' // nothing → Sites
+	prefixRecordEntry byte = 'Q' // id of a VaultRecord → index of the log entry that created it, see tracksEntryOf
 )
 
 var (
@@ -226,6 +229,7 @@ type controlState struct {
 	retirement Retirement
 	cleanup    Cleanup
 	standing   StandingOrder
+	sites      Sites
 	loss       Loss
 	revoked    revokedKeys // a command replaces the map, and does not change it
 }
@@ -277,17 +281,12 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
-	if err := getRecord(from, keyInstance, c.settings); err != nil && !errors.Is(err, ErrNotFound) {
-		return nil, err
-	}
-	if err := getRecord(from, keyRetirement, &c.retirement); err != nil && !errors.Is(err, ErrNotFound) {
-		return nil, err
-	}
-	if err := getRecord(from, dbKey(prefixCleanup), &c.cleanup); err != nil && !errors.Is(err, ErrNotFound) {
-		return nil, err
-	}
-	if err := getRecord(from, dbKey(prefixStanding), &c.standing); err != nil && !errors.Is(err, ErrNotFound) {
-		return nil, err
+	for prefix, record := range map[byte]any{
+		prefixInstance: c.settings, prefixRetirement: &c.retirement, prefixCleanup: &c.cleanup, prefixStanding: &c.standing, prefixSites: &c.sites,
+	} {
+		if err := getRecord(from, dbKey(prefix), record); err != nil && !errors.Is(err, ErrNotFound) {
+			return nil, err
+		}
 	}
 	if c.loss, err = loadLoss(from, &c.cluster); err != nil {
 		return nil, err

@@ -72,6 +72,7 @@ func (t *tx) restore(c *Restoration) error {
 	t.mutableControl().units = []Unit{{Number: self.Number, Role: self.Role, Identity: self.Identity, Report: c.Report, EnrolledBy: digest}}
 	t.setGeneration(self.Number, s.Generation, c.Report)
 	t.removePrefix(dbKey(prefixToken)) // otherwise nodes could still join with old tokens
+	t.setSites(Sites{}, c.At)          // after closeOpenOrder, so that it causes no cutover
 	t.removePrefix(dbKey(prefixProposal))
 	retired := t.retiredKeysOf(self.Number, append(slices.Clip(c.Retired), s.Report.Registers.CurrentPattern), c.At)
 	cluster := t.mutableCluster()

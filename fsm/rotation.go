@@ -90,7 +90,8 @@ func (t *tx) advanceOnce(at Time) {
 			}
 		}
 	case StateRewrapped:
-		if t.stepReady(order.StepActivate, false) {
+		// After a takeover, the other site could not decrypt the keys of this one (rule 126).
+		if t.stepReady(order.StepActivate, false) && t.control.sites.Down.Index == 0 {
 			t.cutover(at)
 		}
 	case StateActivating:

@@ -150,7 +150,7 @@ func (r *Salvaged) patch(committed uint64) {
 		}
 		r.CanApply = isExact && hasCluster
 		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn,
-			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine)
+			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine, prefixSites)
 		r.patchOrders()
 		r.patchLockout()
 		r.scan(r.db, dbKey(prefixPurged), func(key, _ []byte) {

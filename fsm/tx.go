@@ -41,6 +41,9 @@ func (t *tx) apply(command Command) error {
 	if err := checkFeatureLevel(command, cluster.FeatureLevel); err != nil {
 		return err
 	}
+	if err := t.admitChange(command); err != nil {
+		return err
+	}
 	if tagged, ok := command.(taggedCommand); ok {
 		if err := t.checkTagVersion(*tagged.tagVersion()); err != nil {
 			return err

@@ -76,7 +76,7 @@ const (
 	StateCommitting RotationState = 4 // units get ready to encrypt keys under the new master key
 	StateRewrapping RotationState = 5 // units encrypt all keys again
 	StateVerifying  RotationState = 6 // units compare the rewrapped keys with the old ones
-	StateRewrapped  RotationState = 7 // administrators must approve the activation
+	StateRewrapped  RotationState = 7 // administrators must approve the activation, or the second site must return
 	StateActivating RotationState = 8 // after the cutover: units make the new master key their current one
 	StateComplete   RotationState = 9
 	StateCancelling RotationState = 10 // units erase the new master key
@@ -147,6 +147,10 @@ type Cluster struct {
 
 	DataKeys     uint64 `cbor:"18,keyasint,omitzero"` // how many the bridges have remembered
 	DataKeyLimit uint64 `cbor:"19,keyasint,omitzero"` // 0: DefaultDataKeyLimit
+
+	// SiteChanges counts the changes that were accepted while the site policy asked for a second
+	// site. See IsChange.
+	SiteChanges uint64 `cbor:"20,keyasint,omitzero"`
 }
 
 // KeyStates has the number of KMS keys in each state, by KeyState. Keys that have expired count as
@@ -212,6 +216,8 @@ type Unit struct {
 	// its CA that were announced. See AnnounceExpiry.
 	AnnouncedExpiry   Time `cbor:"14,keyasint,omitempty"`
 	AnnouncedCAExpiry Time `cbor:"15,keyasint,omitempty"`
+	// Site is where the unit's node says that it runs; "": it names no site.
+	Site string `cbor:"16,keyasint,omitempty"`
 }
 
 // IsEnrolled reports whether the unit is part of the instance.

@@ -20,11 +20,15 @@ type RegisterUnit struct {
 	Location   string   `cbor:"4,keyasint"`
 	APIAddress string   `cbor:"5,keyasint"` // host:port
 	Report     []byte   `cbor:"6,keyasint"` // order.SignedStatement of kind ReportOnly, DER
+
+	Site string `cbor:"7,keyasint,omitempty"` // see Unit.Site; needs SiteLevel
 }
+
+func (c *RegisterUnit) levelOfContent() uint32 { return levelIf(c.Site != "", SiteLevel) }
 
 func (c *RegisterUnit) apply(t *tx) error {
 	s, err := decodeReport(c.Number, c.Identity, c.Report)
-	if err != nil {
+	if err := cmp.Or(err, checkSite(c.Site)); err != nil {
 		return err
 	}
 	if s.Report.Role != c.Role {
@@ -42,7 +46,7 @@ func (c *RegisterUnit) apply(t *tx) error {
 		return ErrRolledBack.with("crypto unit %d is at generation %d, and was at %d", c.Number, s.Generation, known.Generation)
 	}
 	u := t.mutableUnit(c.Number)
-	u.Role, u.Location, u.APIAddress, u.Report = c.Role, c.Location, c.APIAddress, c.Report
+	u.Role, u.Location, u.APIAddress, u.Report, u.Site = c.Role, c.Location, c.APIAddress, c.Report, c.Site
 	t.setGeneration(c.Number, s.Generation, c.Report)
 	// A unit applies orders in the order of their numbers. If it has applied the order that
 	// destroys a retired key, or a later one, it no longer has that key.

@@ -32,6 +32,8 @@ type Config struct {
 	RaftLog RaftLog
 	// Location and APIAddress of the node become part of the unit's record in the replicated state.
 	Location, APIAddress string
+	// Site of the node becomes part of that record too, from fsm.SiteLevel on. It may be empty.
+	Site string
 	// OnFatal is called with the reason why the node must stop.
 	OnFatal func(error)
 	// OnUnitError is called when the unit returns an error, for instance because it cannot write
@@ -66,6 +68,14 @@ func (c Config) withDefaults() Config {
 		c.Logger = hclog.NewNullLogger()
 	}
 	return c
+}
+
+// siteAt returns the site that the unit's record should have in a cluster at this feature level.
+func (c Config) siteAt(level uint32) string {
+	if level < fsm.SiteLevel {
+		return ""
+	}
+	return c.Site
 }
 
 // retryDelay is the pause after a failed attempt.

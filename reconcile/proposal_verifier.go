@@ -68,6 +68,9 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 	if c, ok := command.(*fsm.RevokeCertificate); ok && err == nil {
 		err = v.checkMajorityRemains(ctx, c, request)
 	}
+	if c, ok := command.(*fsm.RegisterUnit); ok && err == nil && c.Number != from {
+		err = v.checkKeepsSite(c)
+	}
 	if errors.Is(err, fsm.ErrSignature) {
 		v.Logger.Error("rejected a command with an invalid signature: the node that proposed it may be compromised",
 			"node", from, "command", fmt.Sprintf("%T", command), "error", err)
@@ -81,6 +84,20 @@ func (v *ProposalVerifier) Verify(ctx context.Context, from uint32, data []byte)
 		return fsm.EncodeCommandError(rejected)
 	}
 	return nil, err
+}
+
+// checkKeepsSite returns an error if the command changes the site of its unit. The report does not
+// cover the site, so another node could otherwise send it again with a wrong one.
+func (v *ProposalVerifier) checkKeepsSite(c *fsm.RegisterUnit) error {
+	view, err := v.Store.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	if known, _ := view.Unit(c.Number); known.Site != c.Site {
+		return commandError(fsm.ErrInvalid, "only node %d may say which site it has", c.Number)
+	}
+	return nil
 }
 
 // checkSignatures checks all signatures in a command. Most commands have none.

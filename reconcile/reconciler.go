@@ -92,6 +92,9 @@ func (r *Reconciler) Step(ctx context.Context) (acted bool, err error) {
 		return false, err
 	}
 	defer view.Close()
+	if r.hasOutdatedSite(view) {
+		return true, r.submitter.Register(ctx)
+	}
 	rotation, ok := view.Rotation()
 	if ok && unitsIdle(rotation.State) {
 		return r.endStandingOrder(ctx, view)
@@ -139,6 +142,13 @@ func (r *Reconciler) Step(ctx context.Context) (acted bool, err error) {
 	r.config.Logger.Info("the crypto unit took a step", "rotation", rotation.State.String(), "order", rotation.Number, "registers",
 		r.config.Unit.Status().Registers)
 	return true, nil
+}
+
+// hasOutdatedSite reports whether the unit's record lacks the site of this node. That happens when
+// an upgrade is finalized while the node runs.
+func (r *Reconciler) hasOutdatedSite(view *fsm.View) bool {
+	self, known := view.Unit(r.config.Number)
+	return known && self.Site != r.config.siteAt(view.Cluster().FeatureLevel) && self.Identity == r.config.Unit.Status().Identity
 }
 
 // endStandingOrder ends the standing order in the unit, if it has ended in the state.

@@ -114,7 +114,7 @@ func (s *StatementSubmitter) proposeReport(ctx context.Context, report order.Sig
 	}
 	_, err = s.config.RaftLog.Propose(ctx, &fsm.RegisterUnit{
 		Number: s.config.Number, Identity: report.Identity, Role: s.config.Role, Report: der,
-		Location: s.config.Location, APIAddress: s.config.APIAddress,
+		Location: s.config.Location, APIAddress: s.config.APIAddress, Site: s.config.siteAt(s.config.Store.FeatureLevel()),
 	})
 	return err
 }
