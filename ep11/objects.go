@@ -100,6 +100,9 @@ var errNoObject = ck.CKR_OBJECT_HANDLE_INVALID.With("there is no such object, or
 // object returns an object of a token, whoever may see it.
 func (c *call) object(token, id fsm.ID) (*object, error) {
 	o, err := objectKind.LoadIn(c.Call, token, id)
+	if err == nil { // a program must not even encrypt to a public key that only one site has
+		err = c.View().CheckConfirmed(id)
+	}
 	if errors.Is(err, fsm.ErrNotFound) {
 		return nil, errNoObject
 	}
@@ -157,6 +160,7 @@ func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bo
 		}
 		switch o, err := c.object(token, id); {
 		case errors.Is(err, errNoObject): // the view has changed meanwhile
+		case errors.Is(err, fsm.ErrSecondSite): // programs must still find the other objects
 		case err != nil:
 			return Page{}, err
 		case matches(o.Content.Attributes):

@@ -94,14 +94,14 @@ func (c *call) withPIN(t *token, user ck.User, text []byte, request fsm.ID, chan
 		}
 		return ck.CKR_PIN_INCORRECT.With("the PIN of the %v of the token %q is wrong (attempts left: %d)", user, t.Name, p.status().AttemptsLeft)
 	case p.Failures == 0 && change == nil && !isRehashed:
-		return c.commit(&fsm.ChangeVaults{Expect: t.AsRead()}) // so logins do not conflict with each other
+		return c.commit(&fsm.ChangeVaults{Expect: t.AsRead(), Bookkeeping: true}) // so logins do not conflict with each other
 	}
 	if p.Failures = 0; change != nil {
 		if err := change(); err != nil {
 			return err
 		}
 	}
-	return c.save(t)
+	return c.saveAs(t, change == nil || c.action == kms.ActionLoginUser || c.action == kms.ActionLoginOfficer)
 }
 
 // countWrongPIN commits a wrong attempt, unless the same request with the same PIN is counted
@@ -115,7 +115,7 @@ func (c *call) countWrongPIN(t *token, user ck.User, text []byte, request fsm.ID
 	if p.Failures++; request != (fsm.ID{}) {
 		p.Counted = append(p.Counted[max(0, len(p.Counted)+1-ck.MaxPINAttempts):], attempt)
 	}
-	return c.save(t)
+	return c.saveAs(t, true)
 }
 
 // actionFor returns the action of a user: each has its own roles.

@@ -75,6 +75,9 @@ func (c *call) resolve(reference []byte) (key storedKey, err error) {
 	if !s.sees(o.Content.Attributes) || !o.Content.Attributes.NeedsBlob() || len(ticket) > 0 && !s.isUser && !s.isOfficer {
 		return key, errNoKey
 	}
+	if err := c.View().CheckConfirmed(id); err != nil {
+		return key, err
+	}
 	key = storedKey{token: t.ID, loginEnd: c.loginEnd, attributes: enforcedAttributes(o)}
 	key.needsPIN = o.Content.Attributes.Is(ck.CKA_ALWAYS_AUTHENTICATE)
 	key.blob, err = c.OwnedKey(id)

@@ -152,5 +152,8 @@ func (c *call) stamp() fsm.Change { return record.ByCaller(c.Call) }
 
 // commit proposes a change of records.
 func (c *call) commit(change *fsm.ChangeVaults) error {
+	if c.View().Sites().Policy.SecondSite == fsm.SecondSiteOff { // the cluster may be below fsm.SiteLevel
+		change.Bookkeeping = false
+	}
 	return record.Commit(c.Call, c.stamp(), change)
 }

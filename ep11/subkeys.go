@@ -99,7 +99,13 @@ func (c *call) storeSubkey(pattern shortPattern, epoch uint64) error {
 		return nil
 	}
 	r, err := c.readSubkey(pattern)
-	change := new(fsm.ChangeVaults)
+	// After a takeover, PrepareRotation stores the subkey of that site's master key. Only the
+	// subkey of a later master key would be lost.
+	view := c.View()
+	change := &fsm.ChangeVaults{Bookkeeping: epoch == view.CurrentEpoch() && !view.Sites().WithholdsEntry(view.Retirement().Cutover.Index)}
+	if err == nil && !change.Bookkeeping {
+		err = view.CheckConfirmed(r.ID)
+	}
 	switch {
 	case errors.Is(err, fsm.ErrNotFound):
 		r = subkeyKind.New(kms.NewID(), fsm.ID{}, fsm.SubkeyName(pattern), subkey{})

@@ -146,12 +146,16 @@ func (c *call) checkNewID(id fsm.ID) error {
 	return nil
 }
 
-func (c *call) save(t *token) error {
+func (c *call) save(t *token) error { return c.saveAs(t, false) }
+
+// saveAs commits a token. Attempts with a PIN are bookkeeping, so that users can log in while the
+// cluster refuses changes.
+func (c *call) saveAs(t *token, bookkeeping bool) error {
 	if _, err := c.rehashPINs(t); err != nil { // the record key may have changed during the call
 		return err
 	}
 	t.KeyVersion = t.Content.oldestRecordKey()
-	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.Next()}})
+	return c.commit(&fsm.ChangeVaults{Put: []fsm.VaultRecord{t.Next()}, Bookkeeping: bookkeeping})
 }
 
 // checkLabel returns an error if a label is malformed, or if another token has it.

@@ -88,6 +88,7 @@ var (
 	ErrDiskSpace          = core.ErrDiskSpace
 	ErrUnavailable        = core.ErrUnavailable
 	ErrNoLeader           = core.ErrNoLeader
+	ErrSecondSite         = core.ErrSecondSite
 	ErrRecordKeyLost      = core.ErrRecordKeyLost
 
 	ErrOutcomeUnknown = core.ErrOutcomeUnknown // the call may have made its change

@@ -132,6 +132,9 @@ func (d *distributor) takeTurn(ctx context.Context, t *turn, id fsm.ID) error {
 // begin reads the key and its keystores. If the key is due for something that needs no keystore,
 // begin does that instead, and leaves t.key nil.
 func (t *turn) begin(c *call, id fsm.ID) error {
+	if c.View().Sites().RefusesChanges() { // a keystore must not get a version that only one site has
+		return fsm.ErrSecondSite
+	}
 	k, err := load[Key](c, id)
 	if err != nil {
 		return err

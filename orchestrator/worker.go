@@ -111,6 +111,9 @@ func (d *distributor) isQuiet(ctx context.Context) (quiet bool) {
 
 func (d *distributor) dueRecords(ctx context.Context, isUrgent bool, limit int) (ids []fsm.ID, err error) {
 	err = d.own(ctx, false, func(c *call) (err error) {
+		if c.View().Sites().RefusesChanges() { // the node could not store what it has done
+			return nil
+		}
 		from, to := ordinaryTimes, c.now()
 		if isUrgent {
 			from, to = 0, urgentTime(to)

@@ -96,6 +96,9 @@ func (s *Server) revoke(ctx context.Context, r request, in client.RevokeRequest)
 			if err := s.checkRevocation(v, signed, isOwn); err != nil {
 				return err
 			}
+			if v.Sites().RefusesChanges() { // also if the certificate is revoked (rule 127)
+				return fsm.ErrSecondSite
+			}
 			return command.Check(v) // a rejected command would cost an entry in the log, and a connection to each voter
 		})
 		if err != nil || out.Unchanged {

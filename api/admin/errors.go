@@ -52,6 +52,8 @@ var errorTable = []errorRow{
 	{fsm.ErrOwnKeyChanged, client.CodeNotReady, 503, "run the same command again"},
 	{fsm.ErrVersionInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrRecordsDiffer, client.CodeConflict, 409, ""},
+	{fsm.ErrSecondSite, "second_site", 503, "run the command again when the link is back (`tumbler cluster sites`). " +
+		"To go on with one site: `tumbler cluster sites set --second-site preferred`"},
 	{fsm.ErrClockSkew, client.CodeNotReady, 503, hintTryAnotherNode},
 	{fsm.ErrNotificationUnknown, client.CodeNotFound, 404, "list the notifications: `tumbler notifications list`"},
 

@@ -139,7 +139,7 @@ func severity(kind fsm.NotificationKind) string {
 	case fsm.RotationBlocked:
 		return "error"
 	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring,
-		fsm.RotationStalled, fsm.ProposalEnded, fsm.StandingOrderEnded, fsm.StandingRotationStuck:
+		fsm.RotationStalled, fsm.ProposalEnded, fsm.StandingOrderEnded, fsm.StandingRotationStuck, fsm.SiteLinkDown, fsm.SitePolicyWeakened:
 		return "warning"
 	}
 	return "info"
@@ -208,10 +208,25 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 			"Run `tumbler kms key rotate %[1]s`, and make sure that no program asks for the old key_version",
 			n.Key, n.Keys/(fsm.EncryptionLimit/100))
 	case fsm.SignaturesNeeded, fsm.ProposalEnded: // see proposalNotificationText
+	case fsm.SiteLinkDown, fsm.SiteLinkUp, fsm.SitePolicyWeakened:
+		return siteNotificationText(n)
 	case fsm.KeySync:
 		return fmt.Sprintf("A sync of key %s was requested: the resources that are registered with it should read its state and version again", n.Key)
 	}
 	return n.Kind.String()
+}
+
+func siteNotificationText(n fsm.Notification) string {
+	const seeSites = ". See `tumbler cluster sites`"
+	switch {
+	case n.Kind == fsm.SiteLinkUp:
+		return "The link to the second site is up again"
+	case n.Kind == fsm.SitePolicyWeakened:
+		return fmt.Sprintf("An operator has set the second site to %q: the loss of a site can now lose acknowledged changes", n.SecondSite) + seeSites
+	case n.SecondSite == fsm.SecondSiteRequired:
+		return "The link to the second site is down: the cluster refuses changes, and programs can still use their keys" + seeSites
+	}
+	return "The link to the second site is down: changes go on, but only one site has them" + seeSites
 }
 
 // countKeys returns text such as "1 key" or "1,204,311 keys".

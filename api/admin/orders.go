@@ -175,6 +175,9 @@ func (s *Server) submitOrder(ctx context.Context, _ request, in client.SubmitOrd
 		if err := v.Cluster().CheckSubmittable(signed.order); err != nil {
 			return err
 		}
+		if v.Sites().RefusesChanges() && fsm.IsChange(&fsm.SubmitOrder{Order: in.Order}) { // also a known order (rule 127)
+			return fsm.ErrSecondSite
+		}
 		administrators = v.Cluster().Administrators
 		record, err := v.Order(signed.digest())
 		if known = err == nil; known && len(record.Administrators) > 0 {

@@ -64,7 +64,7 @@ func (s *Server) rotationStatus(v *fsm.View, r fsm.Rotation) (client.RotationSta
 			out.Stall.Advice += startAdvice(s.backend.Cluster.Members()...)
 		}
 		switch report.Stall.Cause {
-		case client.StallDisk:
+		case client.StallDisk, client.StallSecondSite:
 			out.WaitingFor = out.Stall.WaitsFor
 		case client.StallActivation:
 			out.Stall.Advice = "Run " + activationCommand(r)

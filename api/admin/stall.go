@@ -109,6 +109,10 @@ func describeStall(s fsm.Stall) *client.Stall {
 	case client.StallActivation:
 		out.WaitsFor = "an administrator to activate the new master key"
 		out.Advice = "Run `tumbler tke rotation activate`"
+	case client.StallSecondSite:
+		out.WaitsFor = "the link to the second site"
+		out.Advice = "It continues when the link is back. If that site is lost, cancel the rotation, " +
+			"or run `tumbler cluster sites set --second-site off`"
 	default:
 		out.WaitsFor = "the leader to assign its work"
 		out.Advice = "The cause is unknown: check that all nodes run, and read the leader's log"
@@ -148,6 +152,9 @@ func (s *Server) observeStall(v *fsm.View, status client.RotationStatus) (fsm.Re
 	// The cluster's time is zero until this node knows it, and can be set back.
 	isNew := w.report.Order != r.Order || w.idleFrom.IsZero() || w.idleFrom.Sub(now) > stallDelay
 	stall := findStall(status, members, false)
+	if stall.Cause != client.StallNoLeader && r.State == fsm.StateRewrapped && v.Sites().Down.Index != 0 {
+		stall = fsm.Stall{Cause: client.StallSecondSite}
+	}
 	if isNew || stall.Cause != "" || progress != w.report.Progress {
 		w.idleFrom = now
 	} else if now.Sub(w.idleFrom) >= limit {

@@ -90,6 +90,7 @@ const (
 	StallKeyParts   = "key-parts"
 	StallSignatures = "signatures"  // of a commit, or of the first master key's activation
 	StallActivation = "activation"  // all keys are rewrapped, and an administrator must sign
+	StallSecondSite = "second-site" // all keys are rewrapped, and the link to the second site is down
 	StallNoProgress = "no-progress" // the cause is unknown
 )
 

@@ -118,6 +118,8 @@ var errorTable = []struct {
 	{kms.ErrTooManyRequests, http.StatusTooManyRequests, "nothing was done; retry in a moment"},
 	{kms.ErrRecordNotAuthentic, http.StatusServiceUnavailable, "use another node, and compare the nodes with `tumbler cluster digest`"},
 	{kms.ErrDiskSpace, http.StatusServiceUnavailable, "nothing was done; free disk space on that node, then retry"},
+	{kms.ErrSecondSite, http.StatusServiceUnavailable,
+		"this attempt did nothing; retry when the link is back. An operator can check it, or change the policy, with `tumbler cluster sites`"},
 	{kms.ErrNoLeader, http.StatusServiceUnavailable, "nothing was done; start the nodes that are down, since more than half must run"},
 	{kms.ErrRecordKeyLost, http.StatusServiceUnavailable, "restore the cluster from a backup"},
 	{kms.ErrUnavailable, http.StatusServiceUnavailable, "nothing was done; retry, or use another node"},

@@ -20,6 +20,7 @@ func TestErrorAdvice(t *testing.T) {
 		{fmt.Errorf("%w: %w: %w", io.EOF, kms.ErrOutcomeUnknown, kms.ErrUnavailable), 503, "the call may have been done; send the same request again"},
 		{kms.ErrUnavailable.WithDetail("this node is stopping"), 503, "this node is stopping: nothing was done; retry"},
 		{kms.ErrNoLeader.WithCause(io.EOF), 503, "the cluster has no leader: nothing was done; start the nodes that are down"},
+		{kms.ErrSecondSite, 503, "this attempt did nothing; retry when the link is back"}, // it wraps ErrUnavailable
 		{kms.ErrNoMasterKey, 409, "the instance has no master key yet: run `tumbler tke auto-init`"},
 		{kms.ErrOldServiceAway.WithDetail("no answer"), 503, "no answer: nothing was done; retry later"}, // a declared one
 		{io.EOF, 500, "unexpected error; this node's log has the details"},

@@ -31,7 +31,7 @@ func IsOldCiphertext(key fsm.Key, text string) bool {
 // unwrapOld is unwrapAndRewrap for a ciphertext of the old service.
 func (c *call) unwrapOld(key fsm.Key, text string, aad []string) (Wrapped, error) {
 	out, key, err := c.service.bridge.Open(KeyCall{Call{c}}, key, text, aad)
-	if err == nil {
+	if err == nil && !c.skipsRewrap(key) {
 		out.RewrappedVersion = new(versionOf(key.CurrentVersion()))
 		out.Ciphertext, err = c.wrapUnder(key, key.CurrentVersion(), out.Plaintext, aad)
 	}

@@ -60,6 +60,7 @@ type call struct {
 
 	taggedWith uint32 // oldest version of the record key that has made a tag for the next command; 0: none
 	tagsEnded  bool   // tags that were valid in an earlier view of the call are not valid any more
+	hasChanged bool   // the cluster has acknowledged a change of the call
 
 	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid
 	// only if the unit has authenticated it before.
@@ -71,7 +72,11 @@ type call struct {
 // no error, the caller of begin must call end.
 func (s *Service) begin(ctx context.Context, caller Caller, action Action, target string) (*call, error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
-	if err := c.auditDecision(action, target, c.readAndCheckAccess(action)); err != nil {
+	err := c.readAndCheckAccess(action)
+	if err == nil {
+		err = c.checkMayChange(action)
+	}
+	if err := c.auditDecision(action, target, err); err != nil {
 		c.end()
 		return nil, err
 	}
@@ -275,8 +280,8 @@ func (c *call) checkAccess(action Action) error {
 	return c.enterMount(i)
 }
 
-// refresh replaces the view of the call with one of the current state. If it returns an error, the
-// call keeps the previous view.
+// refresh replaces the view of the call with one of the current state. The call has a view also
+// after an error, if it had one before.
 func (c *call) refresh() error {
 	view, err := c.service.cfg.Reader.Read(c.ctx)
 	if err != nil {
@@ -290,7 +295,7 @@ func (c *call) refresh() error {
 	}
 	c.end()
 	c.view = view
-	return nil
+	return c.checkMayChange(c.event.Action)
 }
 
 // end closes the view.

@@ -15,6 +15,8 @@ var (
 	errNoNote     = DeclareError("NOTE_NOT_FOUND_ERR", http.StatusNotFound, "put it first")
 )
 
+func init() { DeclareChanges(actionPutNote) }
+
 func TestOnlyTheDeclaredRolesAllowAnAction(t *testing.T) {
 	allows := func(a Action, role Role, ring string) bool {
 		return grantsAllow([]fsm.Grant{{Role: string(role), KeyRing: ring}}, a, a.Scope().satisfiedBy, time.Now())

@@ -137,6 +137,9 @@ func TranslateError(err error) error {
 	if err == nil || errors.As(err, &known) { // an ErrOutcomeUnknown may wrap an error of the table below, and must stay one
 		return err
 	}
+	if errors.Is(err, fsm.ErrSecondSite) { // it must keep its cause
+		return errLinkDown
+	}
 	if refusal, ok := errors.AsType[transitkey.Refusal](err); ok {
 		return ErrInvalidField.WithDetail("%s", string(refusal))
 	}

@@ -13,6 +13,9 @@ import (
 // withMaterial calls use with the blob of one version of a key. If the master key changes
 // meanwhile, it calls use again with the new blob.
 func (c *call) withMaterial(key fsm.Key, version fsm.KeyVersion, use func(cryptounit.KeyBlob) error) error {
+	if err := c.checkConfirmed(key, version); err != nil {
+		return err
+	}
 	return c.retryWithFreshView(func() error {
 		material, err := c.currentBlob(key.ID, version)
 		if err != nil {

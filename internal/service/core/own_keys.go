@@ -27,9 +27,10 @@ func (s *Service) ReplaceOwnKeys(ctx context.Context, moves ...func(context.Cont
 		return c.Retry(func() error { return do(c.call) })
 	}
 	var r fsm.Retirement
+	var sites fsm.Sites
 	err := step(func(c *call) error {
 		if c.view.ServiceState().Rotation != fsm.StateActivating {
-			r = c.view.Retirement()
+			r, sites = c.view.Retirement(), c.view.Sites()
 		}
 		return nil
 	})
@@ -47,6 +48,9 @@ func (s *Service) ReplaceOwnKeys(ctx context.Context, moves ...func(context.Cont
 			}
 			return c.retagNext()
 		})
+	}
+	if sites.RefusesChanges() { // the moves are changes
+		return err
 	}
 	for _, move := range moves {
 		if err == nil {

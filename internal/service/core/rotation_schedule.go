@@ -58,6 +58,9 @@ func (s *Service) dueKeys(limit int, skip map[fsm.ID]bool, scan func(*fsm.View, 
 		return nil, err
 	}
 	defer view.Close()
+	if view.Sites().RefusesChanges() {
+		return nil, nil
+	}
 	err = scan(view, fsm.TimeOf(s.cfg.Now()), func(id fsm.ID) bool {
 		if !skip[id] && !slices.Contains(ids, id) {
 			ids = append(ids, id)

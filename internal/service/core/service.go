@@ -116,7 +116,12 @@ func Init(s *Service, c Config, bridge Bridge) error {
 func (c *call) propose(command fsm.Command) error {
 	fsm.SetTagVersion(command, cmp.Or(c.taggedWith, c.view.Retirement().TagVersion()))
 	c.taggedWith = 0
+	isChange := fsm.IsChange(command)
+	if isChange && c.view.Sites().RefusesChanges() { // a rejected command would still take an entry of the log
+		return fsm.ErrSecondSite
+	}
 	_, err := c.service.cfg.Proposer.Propose(c.ctx, command)
+	c.hasChanged = c.hasChanged || isChange && err == nil
 	return err
 }
 

@@ -110,7 +110,7 @@ func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bo
 		return Wrapped{}, TranslateError(err)
 	}
 	current := key.CurrentVersion()
-	if current.ID == wrapped.version.ID && !always {
+	if current.ID == wrapped.version.ID && !always || c.skipsRewrap(key) {
 		return out, nil
 	}
 	if out.Ciphertext, err = c.wrapUnder(key, current, out.Plaintext, aad); err != nil {

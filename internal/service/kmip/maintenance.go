@@ -98,7 +98,7 @@ func (m *maintenance) prepare(adapterID fsm.ID, plan func(*kms.Call, *adapter, *
 	}
 	defer c.End()
 	a, err := adapterKind.Load(c, adapterID)
-	if errors.Is(err, record.ErrNotFound) {
+	if errors.Is(err, record.ErrNotFound) || c.View().Sites().RefusesChanges() {
 		return command, nil
 	}
 	if command.At = fsm.TimeOf(c.Now()); err == nil {

@@ -207,6 +207,9 @@ func rootKeyOf(c *kms.Call, id fsm.ID, states ...fsm.KeyState) (fsm.Key, error) 
 
 // withValue calls use with the encrypted value of an object.
 func (o *object) withValue(c *kms.Call, use func(*cryptounit.Unit, cryptounit.SealedObject) ([]byte, error)) (out []byte, err error) {
+	if err := c.View().CheckConfirmed(o.ID); err != nil {
+		return nil, err
+	}
 	key, err := rootKeyOf(c, o.RootKey, fsm.KeyActive, fsm.KeyDeactivated)
 	if err != nil {
 		return nil, err

@@ -89,6 +89,10 @@ func (o Operation) Action() kms.Action {
 	return ActionOther
 }
 
+func (o Operation) onlyReads() bool {
+	return slices.Contains([]Operation{Locate, Get, GetAttributes, GetAttributeList, Query, DiscoverVersions, Encrypt, Decrypt}, o)
+}
+
 // Request is one operation of a batch.
 type Request struct {
 	Operation Operation
@@ -158,6 +162,9 @@ func (s Service) Do(ctx context.Context, caller kms.Caller, client Client, r Req
 		}
 		if isRepeated = true; err != nil {
 			return err
+		}
+		if c.View().Sites().RefusesChanges() && !r.Operation.onlyReads() { // also if it finds its change done
+			return fsm.ErrSecondSite
 		}
 		return h.do(c)
 	})

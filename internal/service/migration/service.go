@@ -30,6 +30,7 @@ func init() {
 	core.DeclareAction(ActionProveBridge, core.ScopeInstance, core.RoleManager)
 	core.DeclareAction(ActionRememberCiphertext, core.ScopeKey, readers...)
 	core.DeclareAction(ActionMigrationStatus, core.ScopeInstance, readers...)
+	core.DeclareChanges(ActionCopyKey, ActionSetBridge, ActionRememberCiphertext)
 }
 
 // Errors of a bridge.

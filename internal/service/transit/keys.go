@@ -68,7 +68,7 @@ func (c call) describeTransitKey(key fsm.Key, derivation []byte) (TransitKey, er
 				return nil
 			})
 		}
-		if err == nil || errors.Is(err, fsm.ErrQuarantined) { // the other versions still work
+		if err == nil || errors.Is(err, fsm.ErrQuarantined) || errors.Is(err, core.ErrSecondSite) { // the other versions still work
 			err = c.Context().Err()
 		}
 		if err != nil {
@@ -97,6 +97,9 @@ func (s *Service) changeTransitKey(
 		return TransitKey{}, err
 	}
 	defer c.End()
+	if c.View().Sites().RefusesChanges() { // the action of ConfigureTransitKey is no change at first
+		return TransitKey{}, core.TranslateError(fsm.ErrSecondSite)
+	}
 	after, err := c.ChangeOnce(key, [][]byte{core.EncodeRequest(request)}, func(key fsm.Key, number uint64) (fsm.Key, error) {
 		if key.Metadata.Extractable {
 			return key, core.ErrRootKeyRequired.WithDetail("key %s is a standard key, which the cluster only stores", core.FormatID(key.ID))
