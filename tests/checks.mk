@@ -38,6 +38,7 @@ chaos-audit: deps-syslog chaos
 ## on, and read in a fifth as many; the last line is JSON
 sim:
 	@$(TESTING) go build -o bin/sim ./tests/sim
+	@$(TESTING) bin/sim -storm -seed $$((1000000000 + $(SEED))) -seeds $$(($(SEEDS) / 20 + 1)) # two sites
 	@$(TESTING) go test -count=1 -timeout=0 -v -run Linearizable ./tests/readsim \
 		-worlds $$(($(SEEDS) / 5 + 1)) -seed $(SEED)
 	@$(TESTING) go test -count=1 -timeout=0 -run OwnKeys ./tests/sim \

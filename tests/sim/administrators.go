@@ -188,7 +188,7 @@ func (c *testCluster) chooseOrder(view *fsm.View, arg uint64) (order.Kind, []ord
 		return order.Init, nil
 	}
 	removed := uint32(0)
-	if arg%16 == 5 && canRemoveUnit(view) {
+	if arg%16 == 5 && c.sites == nil && canRemoveUnit(view) {
 		removed = uint32(arg/16%uint64(len(c.nodes))) + 1
 	}
 	var empty []order.UnitRef

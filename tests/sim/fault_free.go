@@ -85,7 +85,7 @@ func (c *testCluster) runRound() (progress bool, err error) {
 	}
 	for _, n := range c.nodes {
 		e := Event{Node: n.number, Arg: 7}
-		for _, e.Kind = range []string{"restore-unit-file", "start", "replace-removed-unit", "rejoin"} {
+		for _, e.Kind = range []string{"restore-unit-file", "start", "replace-removed-unit", "rejoin", "note-link-up"} {
 			run(e)
 		}
 		for e.Kind = "apply"; run(e); {

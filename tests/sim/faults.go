@@ -64,6 +64,12 @@ func (c *testCluster) injectFault(n *node, e Event) (bool, error) {
 	if c.compromised != nil && slices.Contains(attackKinds, e.Kind) {
 		return c.attack(n, e)
 	}
+	if c.sites != nil && isSiteEvent(e.Kind) {
+		return c.runSiteEvent(n, e)
+	}
+	if c.sites != nil && slices.Contains(dataLosses, e.Kind) {
+		return false, nil
+	}
 	return c.injectNodeFault(n, e)
 }
 

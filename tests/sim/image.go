@@ -117,12 +117,7 @@ func newEmptyCluster(s imageKey) (*testCluster, error) {
 		}
 		c.nodes = append(c.nodes, n)
 	}
-	data, err := fsm.Encode(&fsm.Bootstrap{Cluster: clusterID, Instance: instanceID, Incarnation: 1, FeatureLevel: fsm.FeatureLevel}, c.newRequestID(0))
-	if err != nil {
-		return nil, err
-	}
-	_, err = c.commit(data, nil, nil)
-	return c, err
+	return c, c.commitCommand(&fsm.Bootstrap{Cluster: clusterID, Instance: instanceID, Incarnation: 1, FeatureLevel: fsm.FeatureLevel})
 }
 
 func newNode(c *testCluster, number uint32, role order.Role, storeFS *vfs.MemFS, unitDir *unitDir) *node {
@@ -151,6 +146,7 @@ func (m *clusterImage) newCluster(seed uint64) (*testCluster, error) {
 	for _, n := range m.nodes {
 		n := newNode(c, n.number, n.role, n.storeFS.CrashClone(vfs.CrashCloneCfg{}), n.unitDir.clone())
 		n.snapshotIndex, n.lastLogIndex = m.base, m.base
+		n.site = siteOf(seed, n.number, len(m.nodes))
 		c.nodes = append(c.nodes, n)
 		if err := n.start(); err != nil {
 			c.close()

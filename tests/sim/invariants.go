@@ -45,6 +45,11 @@ func (c *testCluster) checkEntry(e *entry, from *node, before *fsm.View) error {
 		return err
 	}
 	c.history.addView(e.log.Index, after)
+	if c.sites != nil {
+		if err := c.checkSites(before, after); err != nil {
+			return err
+		}
+	}
 	if e.repeated || e.rejection != nil {
 		old, err := before.Digest()
 		if err != nil {

@@ -25,6 +25,7 @@ type node struct {
 	cluster       *testCluster
 	number        uint32
 	role          order.Role
+	site          string
 	minIngestSize int // fsm.Config.MinIngestSize
 	storeFS       *vfs.MemFS
 	unitDir       *unitDir
@@ -110,6 +111,7 @@ func (n *node) start() error {
 	}
 	p.submitter = reconcile.NewStatementSubmitter(reconcile.Config{
 		Number: n.number, Role: n.role, Unit: p.unit, Store: p.store, RaftLog: n, SigningLock: p.signingLock, Now: c.clock, OnFatal: func(err error) { p.fatalErr = err },
+		Site: n.site,
 	})
 	p.reconciler = reconcile.NewReconciler(p.submitter, func(bool) {})
 	p.repairer = reconcile.NewRepairer(p.submitter)
@@ -195,7 +197,11 @@ func (n *node) proposeAndWait(data, table []byte) (fsm.Result, error) {
 	if p.err != nil {
 		return fsm.Result{}, p.err
 	}
-	return fsm.DecodeResult(p.answer)
+	result, err := fsm.DecodeResult(p.answer)
+	if err == nil && n.cluster.sites != nil {
+		err = n.cluster.awaitSecondSite(result.Index)
+	}
+	return result, err
 }
 
 // Read implements reconcile.RaftLog.
@@ -227,6 +233,9 @@ func (n *node) applyNext(count uint64) error {
 		}
 	}
 	n.cursor = to
+	if s := n.cluster.sites; s != nil && s.triesEachState {
+		return n.cluster.tryTakeover(n)
+	}
 	return nil
 }
 

@@ -16,7 +16,7 @@ import (
 
 // hasProposals reports whether the cluster of a seed changes its units through proposals, which two
 // of three administrators sign. Tests and replays rely on the runs of the other seeds.
-func hasProposals(seed uint64) bool { return seed > 200 && seed%9 == 2 }
+func hasProposals(seed uint64) bool { return !hasSites(seed) && seed > 200 && seed%9 == 2 }
 
 // usesProposals is hasProposals, except in runs for the model.
 func (c *testCluster) usesProposals() bool { return c.recorder == nil && hasProposals(c.seed) }

@@ -18,8 +18,8 @@ type seedResult struct {
 }
 
 // hasCompromisedHosts reports whether attackers control the hosts in the cluster of a seed. This is
-// so for every fifth seed.
-func hasCompromisedHosts(seed uint64) bool { return seed%5 == 0 }
+// so for every fifth seed without sites.
+func hasCompromisedHosts(seed uint64) bool { return seed%5 == 0 && !hasSites(seed) }
 
 // newClusterForSeed returns the cluster of a seed before its first event.
 func newClusterForSeed(seed uint64) (*testCluster, error) {
@@ -38,6 +38,9 @@ func newClusterForSeed(seed uint64) (*testCluster, error) {
 	if hasCompromisedHosts(seed) {
 		c.faultRate = 0.02
 		c.compromised, err = newCompromisedHosts(c)
+	}
+	if hasSites(seed) {
+		err = c.beginSites()
 	}
 	return c, err
 }

@@ -40,6 +40,8 @@ func (c *testCluster) randomEvent() Event {
 	switch random := rng.Float64(); {
 	case rng.IntN(16) == 0:
 		e.Kind = "round" // with random events alone, few orders would get far
+	case c.sites != nil && rng.IntN(16) == 0:
+		e.Kind = siteEvents[rng.IntN(len(siteEvents))]
 	case c.usesProposals() && rng.IntN(4) == 0:
 		e.Kind, e.Role = proposalEvents[rng.IntN(len(proposalEvents))], administering
 	case c.compromised != nil && rng.IntN(12) == 0:

@@ -33,6 +33,7 @@ type testCluster struct {
 	rng           *rand.Rand        // chooses the random events
 	faultRate     float64           // share of faults among the random events
 	compromised   *compromisedHosts // nil if no host is compromised
+	sites         *twoSites         // nil if the cluster has none
 	now           time.Time         // simulated time
 	nodes         []*node           // node number 1 is the first
 	log           []*entry          // committed entries
