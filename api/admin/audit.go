@@ -111,6 +111,8 @@ func auditDetail(entry *audit.Call, value any) string {
 		return fmt.Sprintf("node %d", v.Number)
 	case client.FinalizeUpgradeRequest:
 		return fmt.Sprintf("feature level %d", v.Level)
+	case client.SetSitePolicyRequest:
+		return sitePolicyDetail(v)
 	case client.SetThrottleRequest:
 		text := ""
 		if v.Paused != nil {

@@ -46,6 +46,9 @@ func (s *Server) membersAt(v *fsm.View) []client.Member {
 			continue
 		}
 		members[i].APIAddress, members[i].Role = u.APIAddress, u.Role.String()
+		if v.Cluster().FeatureLevel >= fsm.SiteLevel { // before, there is only what the node reports
+			members[i].Site = u.Site
+		}
 		if m.Ready && m.Version == "" && !u.IsEnrolled() && !v.Cluster().Pattern.IsZero() { // it has just joined, and has not sent a report yet
 			members[i].Ready = false
 		}
@@ -133,7 +136,10 @@ func (s *Server) checkRemovable(ctx context.Context, number uint32) error {
 		return nil
 	}
 	return s.viewLinearizable(ctx, func(v *fsm.View) error {
-		return ValidateRemoval(v, number, func() bool { return s.backend.Cluster.HasLostLog(ctx, number) })
+		if err := ValidateRemoval(v, number, func() bool { return s.backend.Cluster.HasLostLog(ctx, number) }); err != nil {
+			return err
+		}
+		return s.checkSecondSiteRemains(v, number)
 	})
 }
 
@@ -179,7 +185,14 @@ func (s *Server) removalResult(message string, err error) (client.Result, error)
 }
 
 func (s *Server) transferLeader(ctx context.Context, _ request, in client.TransferLeaderRequest) (client.Result, error) {
-	return client.Result{Message: "leadership was transferred"}, s.backend.Cluster.TransferLeadership(ctx, in.Number)
+	message := "leadership was transferred"
+	_ = s.viewLocal(func(v *fsm.View) error { // the transfer works without the note
+		if note := leadershipNote(v, in.Number); note != "" {
+			message += "; " + note
+		}
+		return nil
+	})
+	return client.Result{Message: message}, s.backend.Cluster.TransferLeadership(ctx, in.Number)
 }
 
 func (s *Server) finalizeUpgrade(ctx context.Context, _ request, in client.FinalizeUpgradeRequest) (out client.Result, err error) {

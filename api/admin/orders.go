@@ -215,6 +215,9 @@ func (s *Server) submitOrder(ctx context.Context, _ request, in client.SubmitOrd
 func (s *Server) proposeOrder(ctx context.Context, signed parsedOrder, der []byte) error {
 	if signed.order.Kind == order.Unenroll {
 		removed := unitNumbers(signed.order.Subject.Units)
+		if err := s.viewLocal(func(v *fsm.View) error { return s.checkSecondSiteRemains(v, removed...) }); err != nil {
+			return err
+		}
 		if err := s.checkMajorityRemains(ctx, removed); err != nil {
 			return err
 		}

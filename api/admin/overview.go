@@ -37,7 +37,7 @@ func (s *Server) Overview(context.Context) (out client.Overview, err error) {
 			rotation.Version = version
 			out.Rotation = &rotation
 		}
-		out.Proposals = status.Proposals
+		out.Proposals, out.Sites = status.Proposals, status.Sites
 		out.StandingOrder, out.Unsaved, out.Margin = status.StandingOrder, status.Unsaved, status.Margin
 		out.Units = s.overviewUnits(v, rotation)
 		if out.Signatures, err = signatureThreshold(v.Cluster().Administrators); err != nil {

@@ -127,6 +127,7 @@ func (s *Server) endpoints() []endpoint {
 		route("POST", "/cluster/transfer-leader", Operator, handleJSON(s, s.transferLeader)),
 		route("POST", "/cluster/upgrade/finalize", Operator, handleJSON(s, s.finalizeUpgrade)),
 		route("POST", "/cluster/accept", Operator, handleJSON(s, s.acceptGaps)),
+		route("POST", "/cluster/sites", Operator, handleJSON(s, s.setSitePolicy)),
 		route("POST", "/cluster/digest", Auditor, s.limitConcurrency(handleJSON(s, s.digest))),
 		// Not for auditors: the log has encrypted keys.
 		route("GET", "/cluster/log", Operator, s.limitConcurrency(handleNoBody(s, s.logEntries)), "from", "limit"),

@@ -75,6 +75,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 	s.addSelfCheck(&out, v)
 	s.addUnsavedKeys(&out, v)
 	s.addSafeguards(&out, v)
+	s.addSites(&out, v, rotation)
 	out.Warnings = append(out.Warnings, keyWarnings(v, out.Members)...)
 	if out.Cluster.Initialized && RecoveryUnits(v) == 0 {
 		out.Advisories = append(out.Advisories, noRecoveryUnit)
@@ -202,6 +203,8 @@ func nodeService(out client.Status, v *fsm.View) client.ServiceStatus {
 		return client.ServiceStatus{BlockedOperations: allOperations(), Reason: "this node reaches no leader"}
 	case out.Node.Stale:
 		return client.ServiceStatus{BlockedOperations: allOperations(), Reason: "this node has not caught up with its cluster"}
+	case v.Sites().RefusesChanges():
+		return withoutSecondSite(serviceStatus(v))
 	}
 	return serviceStatus(v)
 }

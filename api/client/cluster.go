@@ -48,6 +48,13 @@ type Member struct {
 	StartCommand string `json:"start_command,omitempty"`
 
 	SelfCheck
+
+	Site string `json:"site,omitempty"` // "": it has none, or its site is not known yet
+	// RoundTripSeconds is the round trip from the answering node. It is 0 if it is unknown, or the
+	// answering node has no site.
+	RoundTripSeconds float64 `json:"round_trip_seconds,omitempty"`
+	// TimingProblem says why the leases or timeouts of a node with a site do not fit its round trips.
+	TimingProblem string `json:"timing_problem,omitempty"`
 }
 
 // StartAdvice returns a sentence without its full stop, which says how and where to start a member.

@@ -32,6 +32,8 @@ type Overview struct {
 	PKCS11Tokens int  `json:"pkcs11_tokens,omitempty"` // number of tokens
 
 	KMIPObjects uint64 `json:"kmip_objects,omitempty"` // number of KMIP objects that are not destroyed
+
+	Sites *Sites `json:"sites,omitempty"` // as in Status
 }
 
 // MasterKeyAge says how long the master key has been in use.

@@ -35,6 +35,8 @@ type Status struct {
 	Retirement    *Retirement    `json:"retirement,omitempty"`     // the steps after the newest cutover
 	StandingOrder *StandingOrder `json:"standing_order,omitempty"` // nil if there never was one
 	Proposals     []Proposal     `json:"proposals,omitempty"`      // the open ones, without their messages
+
+	Sites *Sites `json:"sites,omitempty"` // nil: no node has a site, and there is no site policy
 }
 
 // NodeStatus describes one node.

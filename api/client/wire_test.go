@@ -22,6 +22,7 @@ func wireTypes() map[string]any {
 	return map[string]any{
 		"certificates": &Certificates{}, "revoke_request": &RevokeRequest{}, "revoke_result": &RevokeResult{},
 		"take_keys_request": &TakeKeysRequest{}, "taken_keys": &TakenKeys{}, "accept_request": &AcceptRequest{},
+		"set_site_policy_request": &SetSitePolicyRequest{}, "site_policy_result": &SitePolicyResult{},
 		"status": &Status{}, "members": &Members{}, "bootstrapped": &BootstrapResult{}, "join_request": &JoinRequest{},
 		"remove_request": &RemoveMemberRequest{}, "transfer_request": &TransferLeaderRequest{}, "done": &Result{},
 		"digest_report": &DigestReport{}, "log": &Log{}, "tokens": &Tokens{}, "create_token_request": &CreateTokenRequest{},

@@ -302,7 +302,7 @@ func (s *Server) hints(r *request, action kms.Action) kms.Hints {
 func blockedReason(operation string, o client.Overview) string {
 	isBlocked := slices.Contains(o.Service.BlockedOperations, operation)
 	switch {
-	case isBlocked && o.Rotation != nil && !client.Finished(o.Rotation.State):
+	case isBlocked && o.Rotation != nil && !client.Finished(o.Rotation.State) && !o.Sites.RefusesChanges():
 		return "This has to wait for the end of the master key rotation."
 	case isBlocked:
 		return theme.Sentence(o.Service.Reason) + "."

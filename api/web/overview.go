@@ -48,6 +48,7 @@ type overviewBody struct {
 	Proposals     []client.Proposal
 	Unsaved       *client.Unsaved
 	Margin        *client.Margin
+	Sites         *sitesCard
 	Notifications []theme.Notice
 	Attention     []warning
 }
@@ -125,7 +126,7 @@ func startCommands(o client.Overview, units []uint32, then string) (all []theme.
 // describe returns what the overview shows. The most important condition decides the headline.
 func describe(o client.Overview, now time.Time) overviewBody {
 	p := overviewBody{Side: newSide("overview", o), Units: theme.Units(o), HasMasterKey: o.Cluster.Initialized, Attention: warnings(o.Warnings),
-		Notifications: theme.Notices(o.Notifications, now, dismissURL)}
+		Notifications: theme.Notices(o.Notifications, now, dismissURL), Sites: newSitesCard(o)}
 	p.StandingOrder, p.Unsaved, p.Margin, p.Proposals = o.StandingOrder, o.Unsaved, o.Margin, o.Proposals
 	for _, r := range o.History {
 		p.History = append(p.History, newPastRotation(r))
@@ -155,6 +156,7 @@ func describe(o client.Overview, now time.Time) overviewBody {
 		p.CommandsLast = true
 		p.heading, p.Commands = describeUnits(o)
 		p.addRetirement(o)
+		p.addLinkDown(o)
 	}
 	return p
 }
@@ -200,7 +202,7 @@ func describeNoLeader(o client.Overview) (heading, *theme.Commands) {
 	if down == nil {
 		return out, nil
 	}
-	return out, &theme.Commands{Where: "Start the nodes that are down", Items: startCommands(o, down, "")}
+	return out, &theme.Commands{Where: "Start the nodes that are down", Items: append(startCommands(o, down, ""), takeoverCommands(o)...)}
 }
 
 // place names a unit with its host.
@@ -365,6 +367,9 @@ func unitsDown(r client.RotationStatus) (down []uint32) {
 
 // serviceText says what applications can do during a rotation.
 func serviceText(o client.Overview, r client.RotationStatus) string {
+	if o.Sites.RefusesChanges() {
+		return changesRefused + when(slices.Contains(o.Service.BlockedOperations, "grep11"), " GREP11 and PKCS #11 wait for the end of the rotation.")
+	}
 	if !slices.Contains(o.Service.BlockedOperations, "create") {
 		if r.Order.KeyParts > 0 && r.Order.Policy == "restricted" && r.Keys.Highest > 0 && r.State != client.StateCancelling {
 			return "Applications work as usual. The restricted policy takes effect when an administrator signs Rotate."

@@ -44,6 +44,12 @@ func TestHeadlines(t *testing.T) {
 		"The cluster has no leader | Other nodes (2, 3) belong to another cluster": func(o *client.Overview) {
 			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive, o.Node.NotReady = 0, 1, false, "other nodes (2, 3) belong to another cluster"
 		},
+		"The cluster has no leader | all other sites are off | tumbler cluster takeover --site b": func(o *client.Overview) {
+			o.Cluster.Leader, o.Cluster.Alive, o.Units[1].Alive, o.Sites = 0, 1, false, &client.Sites{Takeover: []string{"b"}}
+		},
+		"The link to the second site is down | Changes are refused | Unconfirmed changes: 2.": func(o *client.Overview) {
+			o.Sites = &client.Sites{Policy: client.SitePolicy{SecondSite: "required"}, Link: &client.SiteLink{State: "down", Unconfirmed: 2}}
+		},
 		"This node does not serve | The log is lost": func(o *client.Overview) {
 			*o = client.Overview{Node: client.NodeStatus{Stale: true, NotReady: "the log is lost"}}
 		},

@@ -89,7 +89,9 @@ func describeBlocked(o client.Overview, r client.RotationStatus) (heading, *them
 		these = "these keys"
 	}
 	out := heading{Headline: "The rotation is blocked: " + theme.Words(n, "key") + " cannot be decrypted", Text: "The current master key stays in use, and every other key works."}
-	if slices.Contains(o.Service.BlockedOperations, "create") {
+	if o.Sites.RefusesChanges() {
+		out.Text += " " + serviceText(o, r)
+	} else if slices.Contains(o.Service.BlockedOperations, "create") {
 		out.Text += " Applications cannot create or rotate keys, or use GREP11 and PKCS #11, until you decide."
 	}
 	commands := &theme.Commands{Where: "Run one of these on an administrator’s workstation", Items: []theme.Command{

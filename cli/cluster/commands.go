@@ -17,6 +17,7 @@ func Command(s command.Streams) *urfave.Command {
 			bootstrapCommand(s),
 			membersCommand(s),
 			statusCommand(s),
+			sitesCommand(s),
 			settingsCommand(s),
 			acceptGapsCommand(s),
 			joinCommand(s),

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -132,7 +133,7 @@ func transferLeaderCommand(s command.Streams) *urfave.Command {
 	return &urfave.Command{
 		Name:        "transfer-leader",
 		Usage:       "Make another member the leader",
-		Description: "Example:\n   tumbler cluster transfer-leader --to 2",
+		Description: "If the leader prefers a site (`tumbler cluster sites`), the leadership returns there.\n\nExample:\n   tumbler cluster transfer-leader --to 2",
 		Flags:       command.AdminFlags(command.StringFlag("to", "`NUMBER` of the member. Default: the most up-to-date one")),
 		Action:      command.Action(s, transferLeader),
 	}
@@ -154,5 +155,10 @@ func transferLeader(ctx context.Context, i *command.Invocation) error {
 	if number != 0 { // the node may have been the leader before
 		message = fmt.Sprintf("Node %d is the leader now.", number)
 	}
-	return i.PrintOK(done, message)
+	return i.PrintResult(done, func(w io.Writer) {
+		command.PrintLine(w, "OK\n%s", message)
+		if _, note, found := strings.Cut(done.Message, "; "); found {
+			command.PrintWrapped(w, "NOTE: ", command.Sprintf("%s", note))
+		}
+	})
 }

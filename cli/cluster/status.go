@@ -132,6 +132,7 @@ func (r report) printCluster(w io.Writer) {
 			command.PrintFields(w, "Stalled", "waiting for "+o.Stall.WaitsFor, "What to do", o.Stall.Advice)
 		}
 	}
+	printSites(w, r.Status)
 	command.PrintRetirement(w, r.Retirement)
 	showSealing(w, r.Members)
 	showFIPS(w, r.Members)

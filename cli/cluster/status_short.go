@@ -12,7 +12,8 @@ import (
 	"tumbler/cli/command"
 )
 
-// printShort describes a healthy cluster of any size in at most 12 lines, besides its warnings.
+// printShort describes a healthy cluster of any size in at most 12 lines, besides its sites and
+// warnings.
 func (r report) printShort(w io.Writer) {
 	command.PrintLine(w, "%s: %s.", strings.ToUpper(r.Verdict), r.Summary)
 	var releases []string
@@ -46,6 +47,7 @@ func (r report) printShort(w io.Writer) {
 	if r.printProposals(w); len(r.Proposals) == 0 {
 		command.PrintLine(w, "For the nodes and all details, add --verbose.")
 	}
+	printSites(w, r.Status)
 	r.printWarnings(w)
 }
 

@@ -70,3 +70,15 @@ sudo tumbler setup --bucket s3://b/p \
     --bucket-credentials FILE
 A node has reported`)
 }
+
+func TestALinkThatIsDownIsNeverHealthy(t *testing.T) {
+	s := reportOf("OOR").Status
+	s.Members[1].Site, s.Node.Number = "b", 1
+	s.Sites = &client.Sites{Policy: client.SitePolicy{SecondSite: "preferred"}, Link: &client.SiteLink{State: "down", Unconfirmed: 1200},
+		List: []client.Site{{Name: "b", RoundTripSeconds: 0.03,
+			IfLost: client.SiteLoss{Serves: "after_takeover", Keys: "no", MasterKey: "yes", RetiredKeys: "unknown", RecoveryUnit: "yes"}}}}
+	var out strings.Builder
+	newReport(client.Survey{Best: s}).print(&out)
+	require.Regexp(t, `(?s)^DEGRADED: the link to a second site is down.*unconfirmed changes: 1,200.*`+
+		`node 2; round trip from node 1: 30.0 ms.*b +after takeover +AT RISK +safe +unknown +safe`, out.String())
+}

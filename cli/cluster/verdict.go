@@ -118,6 +118,9 @@ func judge(s client.Status) (verdict, summary string) {
 		}
 	}
 	problems := slices.Concat(nodesAre(down, "down"), nodesAre(notReady, "not ready"))
+	if s.Sites.LinkIsDown() {
+		problems = append(problems, "the link to a second site is down")
+	}
 	switch {
 	case len(s.Members) == 0:
 		return unavailable, fmt.Sprintf("node %d is not a member of a cluster", s.Node.Number)
@@ -129,6 +132,8 @@ func judge(s client.Status) (verdict, summary string) {
 		return unavailable, strings.Join(append([]string{"there is no master key yet"}, problems...), "; ")
 	case serving == 0:
 		return unavailable, strings.Join(append([]string{"no operational node is ready"}, problems...), "; ")
+	case s.Sites.RefusesChanges():
+		return degraded, strings.Join(problems, "; ") + ". The cluster serves keys, but refuses changes"
 	case len(problems) > 0 || len(s.Warnings) > 0:
 		return degraded, cmp.Or(strings.Join(problems, "; "), command.Plural(len(s.Warnings), "warning")) + ". The cluster serves keys"
 	}

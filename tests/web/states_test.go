@@ -238,6 +238,17 @@ var states = []state{
 	{Name: "overview, unit not enrolled", path: "/ui/", change: func(p *picture) {
 		p.overview.Units = append(p.overview.Units, client.OverviewUnit{Number: 6, Role: "operational", Location: "eu-de.zone-1.01.01", Alive: true, NotReady: "the crypto unit is not enrolled"})
 	}},
+	{Name: "overview, sites", path: "/ui/", change: func(p *picture) {
+		p.overview.Sites = &client.Sites{
+			Policy: client.SitePolicy{Leader: "fra", SecondSite: client.SecondSitePreferred},
+			Link:   &client.SiteLink{State: client.SiteLinkDown, Since: before(time.Hour), Unconfirmed: 1204},
+			List: []client.Site{
+				{Name: "ber", Nodes: []uint32{4, 5}, RoundTripSeconds: 0.012,
+					IfLost: client.SiteLoss{Serves: "yes", Keys: "yes", MasterKey: "yes", RetiredKeys: "no", RecoveryUnit: "no"}},
+				{Name: "fra", Nodes: []uint32{1, 2, 3},
+					IfLost: client.SiteLoss{Serves: "no", Keys: "no", MasterKey: "yes", RetiredKeys: "unknown", RecoveryUnit: "yes"}},
+			}}
+	}},
 	{Name: "overview, no leader", path: "/ui/", change: func(p *picture) {
 		p.overview.Cluster.Leader, p.overview.Cluster.Alive = 0, 2
 		for i := range p.overview.Units {

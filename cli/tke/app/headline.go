@@ -57,7 +57,7 @@ func (a *app) headline(next *turn) (headline, text string) {
 func (s *situation) trouble() *client.Stall {
 	if r := s.overview.Rotation; r != nil && r.Stall != nil {
 		switch r.Stall.Cause {
-		case client.StallDisk, client.StallPaused, client.StallUnitDown, client.StallNoProgress:
+		case client.StallDisk, client.StallPaused, client.StallUnitDown, client.StallNoProgress, client.StallSecondSite:
 			return r.Stall
 		}
 	}
