@@ -15,6 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/manykeys"
 )
 
 // The rates are medians of rateRounds rounds, in which all operations take turns. So other programs
@@ -112,7 +113,7 @@ func measureCalls(ctx context.Context, o callOptions) (out callsOutcome, err err
 	out.WrapRatio = out.Quiet["wrap"] / out.Quiet["trivial"]
 	fmt.Println("in rotations:")
 	out.RotatingWrap, out.RotatingTrivial, err = measureLatencies(ctx, wrap, trivial, func() error {
-		r, err := rotate(ctx, c)
+		r, err := manykeys.Rotate(ctx, c)
 		out.RotationSeconds = r.Seconds
 		return err
 	})
@@ -147,11 +148,11 @@ func prepareCalls(ctx context.Context, c *devcluster.Cluster, o callOptions, ser
 	if err != nil {
 		return nil, err
 	}
-	keys, err := importKeys(ctx, clients, o.keys)
+	keys, err := manykeys.Import(ctx, clients, o.keys, callers)
 	if err != nil {
 		return nil, err
 	}
-	if _, _, err := rotateAndRetire(ctx, c); err != nil { // meanwhile the stores finish their work on the import
+	if _, _, err := manykeys.RotateAndRetire(ctx, c); err != nil { // meanwhile the stores finish their work on the import
 		return nil, err
 	}
 	admin, err := client.New(c.ClientConfig(c.Nodes[0]))
@@ -212,7 +213,7 @@ func whileRotating(ctx context.Context, c *devcluster.Cluster, measure func() er
 	var rotations errgroup.Group
 	rotations.Go(func() (err error) {
 		for err == nil && !isDone.Load() {
-			_, err = rotate(ctx, c)
+			_, err = manykeys.Rotate(ctx, c)
 		}
 		return err
 	})

@@ -31,6 +31,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/manykeys"
 )
 
 func main() {
@@ -175,7 +176,7 @@ func measure(ctx context.Context, c *devcluster.Cluster, port, keys int, onlyRot
 	if err != nil {
 		return out, err
 	}
-	some, err := importKeys(ctx, clients, keys)
+	some, err := manykeys.Import(ctx, clients, keys, callers)
 	if err != nil {
 		return out, err
 	}
@@ -206,10 +207,10 @@ func measure(ctx context.Context, c *devcluster.Cluster, port, keys int, onlyRot
 // measureRotation measures a rotation without clients. Before that, another rotation warms up the
 // cluster.
 func (o *outcome) measureRotation(ctx context.Context, c *devcluster.Cluster) error {
-	if _, _, err := rotateAndRetire(ctx, c); err != nil {
+	if _, _, err := manykeys.RotateAndRetire(ctx, c); err != nil {
 		return err
 	}
-	r, cleanup, err := rotateAndRetire(ctx, c)
+	r, cleanup, err := manykeys.RotateAndRetire(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -235,7 +236,7 @@ func (o *outcome) measureService(ctx context.Context, c *devcluster.Cluster, cli
 	case <-time.After(quietPeriod):
 	}
 	began := time.Now()
-	r, failed := rotate(ctx, c)
+	r, failed := manykeys.Rotate(ctx, c)
 	calls, err := l.finish()
 	if err := errors.Join(failed, err); err != nil {
 		return err

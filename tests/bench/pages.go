@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/manykeys"
 )
 
 const (
@@ -137,7 +138,7 @@ func (o *outcome) measurePages(ctx context.Context, c *devcluster.Cluster) error
 				return err
 			}
 		}
-		r, _, err := rotateAndRetire(ctx, c)
+		r, _, err := manykeys.RotateAndRetire(ctx, c)
 		if err := errors.Join(err, end()); err != nil {
 			return err
 		}

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
+	"tumbler/tests/fixtures/manykeys"
 )
 
 // manyCallers is the largest number of clients that create keys at the same time.
@@ -52,10 +53,10 @@ func (p *program) fill(ctx context.Context, keys int) (err error) {
 	if p.clients, err = newClients(p.cluster.Nodes[:operational], p.cluster); err != nil {
 		return err
 	}
-	if p.keyIDs, err = importKeys(ctx, p.clients, keys); err != nil {
+	if p.keyIDs, err = manykeys.Import(ctx, p.clients, keys, callers); err != nil {
 		return err
 	}
-	_, _, err = rotateAndRetire(ctx, p.cluster) // meanwhile the stores finish their work on the import
+	_, _, err = manykeys.RotateAndRetire(ctx, p.cluster) // meanwhile the stores finish their work on the import
 	return errors.Join(err, p.cluster.Stop())
 }
 
@@ -89,15 +90,15 @@ func (p *program) turn(ctx context.Context) (f figures, err error) {
 	return f, err
 }
 
-// waitUntilQuiet waits until the stores have no more work, but at most for retirementTimeout.
+// waitUntilQuiet waits until the stores have no more work, but at most for manykeys.RetirementTimeout.
 func (p *program) waitUntilQuiet(ctx context.Context) error {
 	const quiet = 0.4 // processors. An idle cluster takes less, and a compaction more
-	for began := time.Now(); time.Since(began) < retirementTimeout; {
+	for began := time.Now(); time.Since(began) < manykeys.RetirementTimeout; {
 		if used, err := p.processorsUsed(ctx, 300*time.Millisecond); used < quiet || err != nil {
 			return err
 		}
 	}
-	return fmt.Errorf("the cluster is still busy after %v without calls", retirementTimeout)
+	return fmt.Errorf("the cluster is still busy after %v without calls", manykeys.RetirementTimeout)
 }
 
 // processorsUsed waits, and returns how many processors all nodes have used meanwhile.
@@ -164,7 +165,7 @@ func (p *program) operationsOn(ctx context.Context, nodes []*devcluster.Node) ([
 }
 
 func (p *program) measureRotation(ctx context.Context, f figures) error {
-	r, cleanup, err := rotateAndRetire(ctx, p.cluster)
+	r, cleanup, err := manykeys.RotateAndRetire(ctx, p.cluster)
 	f["rotation_seconds"], f["rotation_keys_per_second"] = r.Seconds, float64(r.Keys.Total)/r.Seconds
 	if r.Retirement != nil {
 		f["cleanup_seconds"] = cleanup.Seconds()
@@ -176,7 +177,7 @@ func (p *program) measureRotationWithClients(ctx context.Context, f figures) err
 	l := startCallers(ctx, wrapOnAllNodes(p.clients, p.keyIDs))
 	_, err := p.processorsUsed(ctx, time.Second) // the clients connect
 	began := time.Now()
-	r, failed := rotate(ctx, p.cluster)
+	r, failed := manykeys.Rotate(ctx, p.cluster)
 	calls, callErr := l.finish()
 	if err := errors.Join(err, failed, callErr); err != nil {
 		return err
@@ -186,7 +187,7 @@ func (p *program) measureRotationWithClients(ctx context.Context, f figures) err
 	if alone := f["rotation_seconds"]; alone > 0 {
 		f["slowdown_by_clients"] = r.Seconds / alone
 	}
-	_, err = waitForRetirement(ctx, p.cluster, r)
+	_, err = manykeys.WaitForRetirement(ctx, p.cluster, r)
 	return err
 }
 

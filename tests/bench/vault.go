@@ -12,6 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
 	"tumbler/orchestrator"
+	"tumbler/tests/fixtures/manykeys"
 )
 
 // vaultOutcome is the last line of the output with -vault.
@@ -115,7 +116,7 @@ func (b *vaultBench) compareRotations(ctx context.Context, binary string, port i
 	defer func() { err = errors.Join(err, other.Delete()) }()
 	clients, err := newClients(other.Nodes[:operational], other)
 	if err == nil {
-		_, err = importKeys(ctx, clients, len(b.ids))
+		_, err = manykeys.Import(ctx, clients, len(b.ids), callers)
 	}
 	if err != nil {
 		return 0, 0, err
@@ -123,7 +124,7 @@ func (b *vaultBench) compareRotations(ctx context.Context, binary string, port i
 	var times [2][]float64
 	for range vaultRounds {
 		for i, c := range []*devcluster.Cluster{b.cluster, other} {
-			r, _, err := rotateAndRetire(ctx, c)
+			r, _, err := manykeys.RotateAndRetire(ctx, c)
 			if err != nil {
 				return 0, 0, err
 			}
