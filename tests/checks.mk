@@ -6,6 +6,7 @@ SEEDS ?= 10000
 SEED ?= 1
 FUZZTIME ?= 10s
 BENCH ?= .
+SITES ?= 3
 SEALING ?= on
 ONLY ?=
 
@@ -21,11 +22,19 @@ long: deps test-programs
 	$(LONG) $(TEST) -run '$(ONLY)'
 
 ## inject faults into a cluster in use until KILLS=200 nodes were killed (as root;
-## SEED=1; ONLY=kill for one kind of fault)
-chaos: deps-network deps-chaos chaos-program
-	@$(TESTING) go build -o bin/chaos ./tests/chaos
+## SEED=1; ONLY=kill for one kind of fault; SITES=0 for nodes without sites)
+chaos: deps-chaos chaos-command chaos-program
 	@bin/chaos -binary bin/tumbler-chaos -kills $(KILLS) -seed $(SEED) -only "$(ONLY)" \
-		$(CHAOS_FLAGS)
+		-sites $(SITES) $(CHAOS_FLAGS)
+
+chaos-command: deps-network
+	@$(TESTING) go build -o bin/chaos ./tests/chaos
+
+# test-sites destroys and cuts off each site in each state of a rotation, at three round trips.
+# CHAOS_FLAGS='-round-trips 80ms -states none,activating' selects some.
+test-sites: chaos-command chaos-program
+	for sites in 3 2; do bin/chaos -binary bin/tumbler-chaos -seed $(SEED) -sites $$sites \
+		-site-faults required,preferred,cut,destroy $(CHAOS_FLAGS); done
 
 # This program is built like a release, without C code, but has failpoints.
 chaos-program:
@@ -192,6 +201,14 @@ bench-crypto: deps-c deps-cards build module
 	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
 	gcc -O2 -Wall -Werror -o bin/signers tests/bench/testdata/signers.c
 	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so $(BENCH_FLAGS)
+
+bench-sites: KEYS = 1000000
+# bench-sites measures calls, the loss of a site, and rotations of KEYS=1000000, with three sites
+# and with two. It fails at its end if a figure misses its goal.
+bench-sites: build chaos-command
+	@failed=0; for part in 'calls,loss -keys 100000' 'rotation -keys $(KEYS)'; do for sites in 3 2; do \
+		bin/chaos -binary bin/tumbler -sites $$sites -bench $$part $(BENCH_FLAGS) || failed=1; \
+	done; done; exit $$failed
 
 bench-find: KEYS = 1000000
 # bench-find measures pages of the list of keys, among KEYS=1000000.

@@ -32,12 +32,10 @@ func (r *run) check(ctx context.Context) error {
 	if len(lost) > 0 {
 		return fmt.Errorf("%d of %d keys are lost:\n%s", len(lost), checked, strings.Join(lost[:min(len(lost), 10)], "\n"))
 	}
-	if wrong := r.workload.history.findViolations(); len(wrong) > 0 {
-		r.out.History = "not linearizable"
-		return fmt.Errorf("the history of %d keys is not linearizable:\n%s", len(wrong), strings.Join(wrong[:min(len(wrong), 5)], "\n"))
+	if err := r.checkHistory(); err != nil {
+		return err
 	}
-	r.workload.history.forget(r.workload.keys.removeDeleted())
-	r.workload.lastChanged.Store(nil) // it may be one of these keys, and a call with it would begin a history without its creation
+	r.workload.forget(r.workload.keys.prune())
 	for _, check := range []func(context.Context) error{r.checkRegisters, r.checkRetirement, r.checkCredentials, r.switchOffOldVersions} {
 		if err := r.retryUnanswered(ctx, check); err != nil {
 			return err
@@ -55,11 +53,20 @@ func (r *run) check(ctx context.Context) error {
 	return r.checkReceipt(ctx)
 }
 
+// checkHistory checks that the calls so far are linearizable. The clients must be paused.
+func (r *run) checkHistory() error {
+	if wrong := r.workload.history.findViolations(); len(wrong) > 0 {
+		r.out.History = "not linearizable"
+		return fmt.Errorf("the history of %d keys is not linearizable:\n%s", len(wrong), strings.Join(wrong[:min(len(wrong), 5)], "\n"))
+	}
+	return nil
+}
+
 // retryUnanswered calls check until it succeeds, for at most a minute. It does not retry after
 // errInvariant, which no further call can change.
 func (r *run) retryUnanswered(ctx context.Context, check func(context.Context) error) (err error) {
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); sleep(ctx, 200*time.Millisecond) {
-		if err = check(ctx); err == nil || errors.Is(err, errInvariant) {
+		if err = check(ctx); err == nil || ctx.Err() != nil || errors.Is(err, errInvariant) {
 			return err
 		}
 	}

@@ -5,6 +5,9 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"tumbler/api/client"
@@ -14,9 +17,26 @@ import (
 // cluster has three operational and two recovery nodes.
 type cluster struct {
 	*devcluster.Cluster
+	clusterOptions
 	nodes []*node // nodes[n-1] is node n
 	admin *client.Client
 }
+
+// clusterOptions decide how the nodes are configured.
+type clusterOptions struct {
+	mode     mode
+	sites    layout // "": the nodes have no sites
+	hasSinks bool   // the flag -rsyslog
+}
+
+// mode is what a run does with its cluster.
+type mode int
+
+const (
+	randomFaults mode = iota
+	siteFaults        // the flag -site-faults
+	benchmark         // the flag -bench
+)
 
 const (
 	operational = 3
@@ -29,15 +49,15 @@ const recoveryTimeout = 3 * time.Minute
 
 // newCluster starts a cluster, and installs a master key and two administrators, who must both
 // sign.
-func newCluster(ctx context.Context, dir, binary string, hasSinks bool) (*cluster, error) {
+func newCluster(ctx context.Context, dir, binary string, options clusterOptions) (*cluster, error) {
 	created, err := devcluster.Create(dir)
 	if err != nil {
 		return nil, err
 	}
-	c := &cluster{Cluster: created}
+	c := &cluster{Cluster: created, clusterOptions: options}
 	c.Program = binary
 	for number := uint32(1); number <= operational+recovery; number++ {
-		n, err := newNode(c, number, hasSinks)
+		n, err := newNode(c, number)
 		if err != nil {
 			return nil, err
 		}
@@ -57,8 +77,19 @@ func newCluster(ctx context.Context, dir, binary string, hasSinks bool) (*cluste
 	}
 	var both client.CreatedAPIKey // an API key with both roles: the workload uses keys, and checkDeletedKey purges one
 	err = c.RunJSON(ctx, &both, "kms", "apikey", "create", "--name", "load", "--role", client.RoleManager, "--role", client.RoleKeyPurge)
+	if err != nil {
+		return nil, err
+	}
 	c.APIKey = both.Secret
-	return c, err
+	for _, n := range c.nodes {
+		if n.kms, err = c.newKMS(n); err != nil {
+			return nil, err
+		}
+		if n.admin, err = client.New(c.ClientConfig(n.Node)); err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
 }
 
 // waitHealthy waits until every node passes a health check.
@@ -82,6 +113,30 @@ func (c *cluster) leader(ctx context.Context) *node {
 		}
 	}
 	return nil
+}
+
+// except returns all other nodes.
+func (c *cluster) except(some ...*node) []*node {
+	return slices.DeleteFunc(slices.Clone(c.nodes), func(n *node) bool { return slices.Contains(some, n) })
+}
+
+// at returns the nodes of a site. The first is operational.
+func (c *cluster) at(site string) []*node {
+	return slices.DeleteFunc(slices.Clone(c.nodes), func(n *node) bool { return c.sites.of(n.Number) != site })
+}
+
+// numbers returns the numbers of nodes, with commas between them.
+func numbers(nodes []*node) string {
+	var all []string
+	for _, n := range nodes {
+		all = append(all, fmt.Sprint(n.Number))
+	}
+	return strings.Join(all, ",")
+}
+
+// newKMS returns a client of one node, which has not signed in yet.
+func (c *cluster) newKMS(n *node) (*client.KMS, error) {
+	return client.NewKMS(client.KMSConfig{Config: c.ClientConfig(n.Node), APIKey: c.APIKey, Instance: c.Instance})
 }
 
 // kill ends nodes with SIGKILL.

@@ -44,9 +44,9 @@ func (r *run) runDisasters(ctx context.Context, count int) (err error) {
 		return err
 	}
 	for _, k := range r.workload.keys.all() {
-		if k.wrapped != nil && !k.deleteSent {
-			data, _ := base64.StdEncoding.DecodeString(string(k.data))
-			d.wrapped = append(d.wrapped, wrappedData{k.id, string(k.wrapped), data})
+		if len(k.wraps) > 0 && !k.endSent {
+			data, _ := base64.StdEncoding.DecodeString(string(k.wraps[0].data))
+			d.wrapped = append(d.wrapped, wrappedData{k.id, string(k.wraps[0].ciphertext), data})
 		}
 	}
 	for ; r.out.Disasters < count; r.out.Disasters++ {
@@ -285,22 +285,8 @@ func (d *disasters) restore(ctx context.Context, survivors []*node) (string, err
 	if err := errors.Join(err, c.RunJSON(ctx, &restored, restore...)); err != nil {
 		return "", err
 	}
-	if err := errors.Join(c.startStopped(), c.waitHealthy(ctx, "/healthz")); err != nil {
+	if err := d.addAsNew(ctx, c.except(first)); err != nil {
 		return "", err
-	}
-	var added []string
-	for _, n := range c.nodes {
-		if n != first {
-			added = append(added, fmt.Sprint(n.Number))
-			if err := retry(ctx, "no node has joined", func(ctx context.Context) error { return c.Join(ctx, n.Node, first.Node) }); err != nil {
-				return "", err
-			}
-		}
-	}
-	for _, args := range [][]string{{"tke", "enroll", "--units", strings.Join(added, ","), "--yes"}, {"tke", "auto-recover"}} {
-		if err := d.runUntilSuccess(ctx, args...); err != nil {
-			return "", err
-		}
 	}
 	d.out.Taken += len(restored.Rescued.Taken)
 	return fmt.Sprintf("%d rescued, diverged %v, %d keys taken, %d not", len(survivors), best.Diverged,

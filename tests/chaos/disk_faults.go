@@ -24,7 +24,9 @@ const (
 	mebibyte     = 1 << 20
 )
 
-func hasSmallDisk(number uint32) bool { return number == 2 || number == operational+1 }
+func (c *cluster) hasSmallDisk(number uint32) bool {
+	return c.mode == randomFaults && (number == 2 || number == operational+1)
+}
 
 // mountSmallDisk mounts a small disk as the data directory of a node, before its first start.
 func (n *node) mountSmallDisk() error {
@@ -37,7 +39,7 @@ func (n *node) mountSmallDisk() error {
 // unmountSmallDisks removes the small disks with their data.
 func (c *cluster) unmountSmallDisks() (errs error) {
 	for _, n := range c.nodes {
-		if hasSmallDisk(n.Number) {
+		if c.hasSmallDisk(n.Number) {
 			errs = errors.Join(errs, unix.Unmount(n.Path("data"), unix.MNT_DETACH))
 		}
 	}
@@ -253,7 +255,7 @@ func (r *run) damageFile(ctx context.Context) error {
 	}
 	files = slices.DeleteFunc(files, func(path string) bool { return strings.Contains(path, ".unfinished-") })
 	if len(files) == 0 { // there is no snapshot yet, or a clean-up has removed the tables
-		return r.replaceNode(ctx, n)
+		return r.replaceNodes(ctx, n)
 	}
 	if err := d.do(r, files[len(files)-1]); err != nil {
 		return err
@@ -272,46 +274,45 @@ func (r *run) damageFile(ctx context.Context) error {
 	if tail := n.LogTail(40); !strings.Contains(tail, d.says) {
 		return fmt.Errorf("the log of node %d does not name the damaged file %s:\n%s", n.Number, d.file, tail)
 	}
-	return r.replaceNode(ctx, n)
+	return r.replaceNodes(ctx, n)
 }
 
-// replaceNode removes a lost node and its crypto unit from the cluster, and adds a new one with the
-// same number and an empty disk.
-func (r *run) replaceNode(ctx context.Context, n *node) error {
-	c := r.cluster
-	if n.Running() {
-		return fmt.Errorf("node %d is running: stop it before it is replaced", n.Number)
+// replaceNodes removes lost nodes and their crypto units from the cluster, and adds new ones with
+// the same numbers and empty disks.
+func (r *run) replaceNodes(ctx context.Context, lost ...*node) error {
+	if anyRunning(lost) {
+		return fmt.Errorf("one of the nodes %s is running: stop it before it is replaced", numbers(lost))
 	}
-	number := fmt.Sprint(n.Number)
-	if err := r.runUntilSuccess(ctx, "tke", "unenroll", "--units", number, "--yes"); err != nil {
+	if err := r.runUntilSuccess(ctx, "tke", "unenroll", "--units", numbers(lost), "--yes"); err != nil {
 		return err
 	}
-	if r.hasSinks {
-		if err := r.collector.readDisk(n, &r.collector.onLostDisks); err != nil {
+	for i := 0; r.hasSinks && i < len(lost); i++ {
+		if err := r.collector.readDisk(lost[i], &r.collector.onLostDisks); err != nil {
 			return err
 		}
 	}
-	err := errors.Join(n.wipe(), n.start())
-	if err != nil {
+	r.out.Replaced += len(lost)
+	return r.addAsNew(ctx, lost)
+}
+
+// addAsNew starts stopped nodes with empty disks, makes them members, and gives them the master
+// key.
+func (r *run) addAsNew(ctx context.Context, added []*node) (err error) {
+	c := r.cluster
+	for _, n := range added {
+		err = errors.Join(err, n.wipe())
+	}
+	if err := errors.Join(err, c.startStopped(), c.waitHealthy(ctx, "/healthz")); err != nil {
 		return err
 	}
-	for !n.Healthy("/healthz") {
-		if !n.Running() {
-			return fmt.Errorf("node %d has ended after its start with an empty disk:\n%s", n.Number, n.LogTail(30))
-		}
-		sleep(ctx, 20*time.Millisecond)
-	}
-	for deadline := time.Now().Add(recoveryTimeout); ; sleep(ctx, 200*time.Millisecond) {
-		member := c.nodes[int(n.Number)%len(c.nodes)]
-		if err = c.Join(ctx, n.Node, member.Node); err == nil || time.Now().After(deadline) {
-			break
+	members := c.except(added...)
+	for _, n := range added {
+		member := members[int(n.Number)%len(members)]
+		if err := retry(ctx, "no node has joined", func(ctx context.Context) error { return c.Join(ctx, n.Node, member.Node) }); err != nil {
+			return err
 		}
 	}
-	if err != nil {
-		return err
-	}
-	r.out.Replaced++
-	if err := r.runUntilSuccess(ctx, "tke", "enroll", "--units", number, "--yes"); err != nil {
+	if err := r.runUntilSuccess(ctx, "tke", "enroll", "--units", numbers(added), "--yes"); err != nil {
 		return err
 	}
 	return r.runUntilSuccess(ctx, "tke", "auto-recover")
@@ -382,5 +383,5 @@ func (r *run) loseVoterDisk(ctx context.Context) error {
 	if err := r.cluster.kill(loser); err != nil {
 		return err
 	}
-	return r.replaceNode(ctx, loser)
+	return r.replaceNodes(ctx, loser)
 }

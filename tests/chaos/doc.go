@@ -19,4 +19,8 @@
 // With -rsyslog, the nodes send their audit logs to a real rsyslog, which is stopped, killed and
 // frozen too. After the rounds its copy must have every change that a client got an answer for,
 // except the last ones of a destroyed node, and `tumbler audit verify` must accept the copy.
+//
+// With -site-faults, whole sites fail in place of single nodes, in each state of a rotation. The
+// clients and checks are the same. With -bench, the command measures what the distance between
+// sites costs. docs/design/testing.md describes both.
 package main

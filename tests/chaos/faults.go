@@ -27,7 +27,7 @@ type fault struct {
 	inject func(*run, context.Context) error
 }
 
-const leaderKill = "kill the leader"
+const leaderKill, siteLoss = "kill the leader", "lose a site"
 
 // faults has all kinds of faults.
 var faults = []fault{
@@ -45,6 +45,7 @@ var faults = []fault{
 	{"empty disk", 6, (*run).loseVoterDisk},
 	{"move", 5, (*run).moveNodes},
 	{"unread log", 10, (*run).stopReadingLogs},
+	{siteLoss, 4, (*run).loseRandomSite},
 }
 
 func (r *run) chooseFault() fault {

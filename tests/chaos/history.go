@@ -22,7 +22,8 @@ type (
 const (
 	create keyCall = iota
 	remove
-	use  // wrap, unwrap, metadata
+	disable
+	use  // wrap, unwrap, rotate
 	list // a list of keys, which has the key or not
 )
 
@@ -30,47 +31,55 @@ const (
 	outcomeUnknown observation = iota // no answer, or an answer that does not show the state of the key
 	succeeded                         // the key exists. After remove: the key existed before the call
 	keyIsDeleted                      // the call was rejected because the key is deleted
+	keyIsDisabled                     // likewise, because it is disabled
 	keyNotFound                       // the call was rejected because the key does not exist, or the key is not in the list
 )
 
-func (c keyCall) String() string { return [...]string{"create", "delete", "use", "list"}[c] }
+func (c keyCall) String() string { return [...]string{"create", "delete", "disable", "use", "list"}[c] }
 func (s observation) String() string {
-	return [...]string{"outcome unknown", "succeeded", "key is deleted", "key not found"}[s]
+	return [...]string{"outcome unknown", "succeeded", "key is deleted", "key is disabled", "key not found"}[s]
 }
 
 // neverReturned is the end of a call whose outcome is unknown.
 const neverReturned = math.MaxInt64
 
-// keyState is the state of one key in linearizabilityModel.
+// keyState is the state of one key in linearizabilityModel. No call leads to an earlier state.
 type keyState uint8
 
 const (
 	absent keyState = iota
 	live
+	disabled
 	deleted
 )
 
 // transition reports whether the call c can have the result s if the key is in the state now. It
 // returns the state of the key after the call.
 func transition(now keyState, c keyCall, s observation) (bool, keyState) {
+	exists := now == live || now == disabled
 	switch {
 	case c == create && s == succeeded:
 		return now == absent, live
 	case c == create: // unknown outcome
 		return true, max(now, live)
 	case c == remove && s == succeeded:
-		return now == live, deleted
-	case c == remove && s == outcomeUnknown:
-		if now == live {
-			return true, deleted
-		}
+		return exists, deleted
+	case c == disable && s == succeeded:
+		return now == live, disabled
+	case c == remove && s == outcomeUnknown && exists:
+		return true, deleted
+	case c == disable && s == outcomeUnknown && exists:
+		return true, disabled
+	case s == outcomeUnknown:
 		return true, now
+	case c == list:
+		return exists == (s == succeeded), now
 	case s == succeeded:
 		return now == live, now
 	case s == keyIsDeleted:
 		return now == deleted, now
-	case c == list: // the key is not in the list: it was deleted, or never existed
-		return now != live, now
+	case s == keyIsDisabled:
+		return now == disabled, now
 	}
 	return now == absent, now
 }
@@ -102,8 +111,11 @@ func newHistory() *history {
 
 func (h *history) now() int64 { return int64(time.Since(h.began)) }
 
-// record adds a call that started at began and has returned now.
+// record adds a call that started at began and has returned now, unless it was rejected.
 func (h *history) record(client int, key string, began int64, c keyCall, s observation) {
+	if s == rejected {
+		return
+	}
 	ended := h.now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -132,9 +144,9 @@ func (h *history) size() (calls, open int) {
 	return h.count, h.unanswered
 }
 
-// findViolations returns the keys whose history is not linearizable. For each other key it replaces
-// the history by the current state of the key, unless the outcome of a call is unknown. No client
-// may make calls while findViolations runs.
+// findViolations returns the keys whose history is not linearizable. For each other key it keeps only
+// the calls that have changed it, unless the outcome of a call is unknown. No client may make calls
+// while findViolations runs.
 func (h *history) findViolations() (wrong []string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -146,14 +158,24 @@ func (h *history) findViolations() (wrong []string) {
 		if slices.ContainsFunc(calls, func(o porcupine.Operation) bool { return o.Return == neverReturned }) {
 			continue
 		}
-		now := h.now()
-		h.calls[key] = []porcupine.Operation{{Input: create, Output: succeeded, Call: now, Return: now + 1}}
-		if slices.ContainsFunc(calls, func(o porcupine.Operation) bool { return o.Input == remove && o.Output == succeeded }) {
-			h.calls[key] = append(h.calls[key], porcupine.Operation{Input: remove, Output: succeeded, Call: now + 2, Return: now + 3})
-		}
+		h.calls[key] = slices.DeleteFunc(calls, func(o porcupine.Operation) bool {
+			return o.Input == use || o.Input == list || o.Output != succeeded
+		})
 	}
 	slices.Sort(wrong)
 	return wrong
+}
+
+// keepAcknowledged removes the answers that may show a change which was never acknowledged. A site
+// that is cut off gives such answers, and a takeover may lose that change (rule 127).
+func (h *history) keepAcknowledged() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for key, calls := range h.calls {
+		h.calls[key] = slices.DeleteFunc(calls, func(o porcupine.Operation) bool {
+			return o.Input == list || o.Output == keyIsDeleted || o.Output == keyIsDisabled
+		})
+	}
 }
 
 // forget removes the history of keys that no client will use any more.

@@ -27,6 +27,16 @@ func TestLostAndRevivedKeysAreFound(t *testing.T) {
 			{Input: create, Output: succeeded, Call: 1, Return: 2}, {Input: remove, Output: outcomeUnknown, Call: 3, Return: neverReturned},
 			{Input: use, Output: succeeded, Call: 5, Return: 6}, {Input: use, Output: keyIsDeleted, Call: 7, Return: 8},
 		}, true},
+		"a disabled key is listed and deleted": {[]op{
+			{Input: create, Output: succeeded, Call: 1, Return: 2}, {Input: disable, Output: outcomeUnknown, Call: 3, Return: neverReturned},
+			{Input: use, Output: keyIsDisabled, Call: 4, Return: 5}, {Input: list, Output: succeeded, Call: 6, Return: 7}, {Input: remove, Output: succeeded, Call: 8, Return: 9},
+		}, true},
+		"a disabled key wraps": {[]op{
+			{Input: create, Output: succeeded, Call: 1, Return: 2}, {Input: disable, Output: succeeded, Call: 3, Return: 4}, {Input: use, Output: succeeded, Call: 5, Return: 6},
+		}, false},
+		"a key is disabled by nobody": {[]op{
+			{Input: create, Output: succeeded, Call: 1, Return: 2}, {Input: use, Output: keyIsDisabled, Call: 3, Return: 4},
+		}, false},
 		"a key is lost": {[]op{
 			{Input: create, Output: succeeded, Call: 1, Return: 2}, {Input: use, Output: keyNotFound, Call: 3, Return: 4},
 		}, false},
@@ -46,6 +56,20 @@ func TestLostAndRevivedKeysAreFound(t *testing.T) {
 	} {
 		if got := porcupine.CheckOperations(linearizabilityModel, test.calls); got != test.right {
 			t.Errorf("%s: CheckOperations returns %v", name, got)
+		}
+	}
+}
+
+func TestATakeoverMayLoseOnlyWhatWasNotAcknowledged(t *testing.T) {
+	for answer, violations := range map[observation]int{succeeded: 1, outcomeUnknown: 0} {
+		h := newHistory()
+		h.record(1, "a", h.now(), create, succeeded)
+		h.record(1, "a", h.now(), disable, answer)
+		h.record(1, "a", h.now(), use, keyIsDisabled)
+		h.keepAcknowledged()
+		h.record(1, "a", h.now(), use, succeeded)
+		if wrong := h.findViolations(); len(wrong) != violations {
+			t.Errorf("disable, %v: findViolations returns %v", answer, wrong)
 		}
 	}
 }

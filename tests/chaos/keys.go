@@ -11,13 +11,19 @@ import (
 
 // key is a root key that the clients use.
 type key struct {
-	name   string
-	number int
-	id     string // "" if its creation got no answer
-	// a data key, and its ciphertext under this root key. Both are nil before the first wrap
-	data, wrapped []byte
-	deleteSent    bool // a client has sent a request to delete the key
-	isDeleted     bool // a node has confirmed that the key is deleted
+	name     string
+	number   int
+	id       string       // "" if its creation got no answer
+	wraps    []wrappedKey // the first of each version, and all since the last check
+	versions int          // how many a node has acknowledged
+	endSent  bool         // a client has sent a request to delete or disable the key
+	hasEnded bool         // a node has answered that the key is deleted or disabled
+}
+
+// wrappedKey is a data key in base64, and its ciphertext under a version of a root key.
+type wrappedKey struct {
+	data, ciphertext []byte
+	version          string
 }
 
 // bucket returns the name prefix that the key shares with the other keys of its bucket. A client
@@ -30,7 +36,7 @@ func bucketName(number int) string { return fmt.Sprintf("b%06d-", number/bucketS
 type keys struct {
 	mu           sync.Mutex
 	byName       map[string]*key
-	alive        []*key // keys whose creation a node has confirmed. removeDeleted removes those that are deleted
+	alive        []*key // keys whose creation a node has confirmed. prune removes those that are deleted
 	nextNumber   int
 	createdCount int
 }
@@ -81,38 +87,42 @@ func (s *keys) random(random *rand.Rand) *key {
 	return s.alive[random.IntN(len(s.alive))]
 }
 
-func (s *keys) markDeleteSent(k *key) {
+func (s *keys) markEndSent(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	k.deleteSent = true
+	k.endSent = true
 }
 
-func (s *keys) wasDeleteSent(k *key) bool {
+func (s *keys) wasEndSent(k *key) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return k.deleteSent
+	return k.endSent
 }
 
-// markDeleted records that a node has confirmed the deletion of a key. Clients keep using the key
-// until the next check, to see that it stays deleted.
-func (s *keys) markDeleted(k *key) {
+// markEnded records that a node has called a key deleted or disabled. Clients keep using the key
+// until the next check, to see that it stays so.
+func (s *keys) markEnded(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	k.isDeleted = true
+	k.hasEnded = true
 }
 
-func (s *keys) saveWrapped(k *key, data, wrapped []byte) {
+func (s *keys) addVersion(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if k.wrapped == nil { // keep the first one, which has seen the most rotations
-		k.data, k.wrapped = data, wrapped
-	}
+	k.versions++
 }
 
-func (s *keys) savedWrapped(k *key) (data, wrapped []byte) {
+func (s *keys) saveWrapped(k *key, w wrappedKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return k.data, k.wrapped
+	k.wraps = append(k.wraps, w)
+}
+
+func (s *keys) savedWrapped(k *key) []wrappedKey {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return k.wraps
 }
 
 // inBucket returns the names of all keys in a bucket.
@@ -136,18 +146,27 @@ func (s *keys) all() (all []*key) {
 	return all
 }
 
-// removeDeleted removes the keys that are deleted, and those whose creation was never confirmed. It
-// returns their names.
-func (s *keys) removeDeleted() (names []string) {
+// prune removes the keys that are deleted or disabled, and those whose creation was never
+// confirmed, and returns their names. Of the wraps of a version it keeps the first, which has seen
+// the most rotations. The clients must be paused.
+func (s *keys) prune() (names []string) {
+	for _, k := range s.all() {
+		k.wraps = slices.CompactFunc(k.wraps, func(a, b wrappedKey) bool { return a.version == b.version })
+	}
+	return s.remove(func(k *key) bool { return k.hasEnded || k.id == "" })
+}
+
+// remove removes the keys that match, and returns their names.
+func (s *keys) remove(matches func(*key) bool) (names []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for name, k := range s.byName {
-		if k.isDeleted || k.id == "" {
+		if matches(k) {
 			delete(s.byName, name)
 			names = append(names, name)
 		}
 	}
-	s.alive = slices.DeleteFunc(s.alive, func(k *key) bool { return k.isDeleted })
+	s.alive = slices.DeleteFunc(s.alive, matches)
 	return names
 }
 

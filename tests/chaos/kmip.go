@@ -14,6 +14,7 @@ import (
 	"net"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"tumbler/api/client"
@@ -125,7 +126,7 @@ func (c *kmipCaller) rotateRootKey(ctx context.Context) error {
 }
 
 // do does one operation. The error wraps errInvariant unless the node is down or cannot reach the
-// cluster, or the test has filled a disk. It also does if the node rejects the operation because of
+// cluster, or the test has filled a disk or cut a link. It also does if the node rejects the operation because of
 // a rotation, under any policy.
 func (c *kmipCaller) do(operation store.Operation, payload ...ttlv.Item) (ttlv.Item, error) {
 	if c.conn == nil {
@@ -141,6 +142,7 @@ func (c *kmipCaller) do(operation store.Operation, payload ...ttlv.Item) (ttlv.I
 	case !isAnswer:
 		_ = c.conn.NetConn().Close()
 		c.conn = nil
+	case failure.Reason == kc.GeneralFailure && c.workload.needsLink && strings.Contains(failure.Message, "the link to the second site is down"):
 	case failure.Reason != kc.GeneralFailure, !isOutage.MatchString(failure.Message) && !c.workload.fullDisks.explain(failure.Message, time.Now()):
 		err = fmt.Errorf("%w: %s: %w", errInvariant, operation.Action(), err)
 	}
@@ -230,8 +232,9 @@ func (c *kmipCaller) verifyValue(o *kmipObject, isDestroyed bool) error {
 // switches the others off. The clients must be paused.
 func (r *run) switchOffOldVersions(ctx context.Context) (err error) {
 	manager := r.workload.kmipCallers[0].kms
-	if _, r.out.RootVersions, err = manager.Versions(ctx, adapterName, 1, 0); err == nil {
-		_, err = manager.SetMinVersion(ctx, adapterName, uint32(r.out.RootVersions))
+	var newest []client.KeyVersion // its number is above the count after a takeover
+	if newest, r.out.RootVersions, err = manager.Versions(ctx, adapterName, 1, 0); err == nil {
+		_, err = manager.SetMinVersion(ctx, adapterName, newest[0].Number)
 	}
 	return err
 }

@@ -15,7 +15,6 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -74,16 +73,21 @@ type outcome struct {
 	Disasters int `json:"disasters"`
 	Taken     int `json:"keys_taken"` // by restores, from unconfirmed commands and other histories
 
+	SiteFaults []siteOutcome `json:"site_faults,omitempty"`
+	Figures    []figure      `json:"figures,omitempty"`
+
 	Collector *collectorOutcome `json:"rsyslog,omitempty"`
 }
 
 // run is the state of one run of the command.
 type run struct {
+	clusterOptions
+	plan          sitePlan
 	cluster       *cluster
 	workload      *workload
 	rotator       *rotator
-	hasSinks      bool       // the flag -rsyslog
-	collector     *collector // nil without it
+	wan           *wan
+	collector     *collector // nil without -rsyslog
 	perRound      int        // the flag -faults
 	random        *rand.Rand
 	resumeTimes   []time.Duration // see outcome.Median
@@ -106,7 +110,18 @@ func runInNamespaces() error {
 	hasSinks := flag.Bool("rsyslog", false, "send the audit logs to an rsyslog that is stopped and killed too, and check its copy after the rounds")
 	perRound := flag.Int("faults", 8, "how many faults a round injects before it checks the cluster")
 	disasters := flag.Int("disasters", 0, "number of disasters after the rounds (default: one for 16 kills, and at least two)")
+	var plan sitePlan
+	plan.defineFlags()
 	flag.Parse()
+	options, err := plan.clusterOptions()
+	if err != nil {
+		return err
+	}
+	if options.sites == "" && *only == siteLoss {
+		return errors.New("the nodes have no sites: add -sites 3")
+	} else if options.sites == "" {
+		faults = slices.DeleteFunc(faults, func(f fault) bool { return f.name == siteLoss })
+	}
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer cancel()
 	if *only != "" {
@@ -120,20 +135,17 @@ func runInNamespaces() error {
 	if err != nil {
 		return err
 	}
-	r := &run{random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
+	r := &run{clusterOptions: options, plan: plan, random: rand.New(rand.NewPCG(*seed, 0)), failpointHits: map[string]int{}, out: outcome{Seed: *seed, History: "linearizable"}}
 	r.isLong, r.hasSinks, r.perRound = *kills >= longRun && *only == "", *hasSinks, *perRound
-	roundKills := *kills
-	if *only == "disaster" {
-		roundKills = 1
-	}
-	err = r.runRounds(ctx, dir, program, roundKills)
-	if err == nil && r.hasSinks { // before the disasters: a disk that is set back writes other lines under the same numbers
-		err = r.checkCollector(ctx)
-	}
-	if count := cmp.Or(*disasters, max(2, *kills/16)); err == nil && *only == "" {
-		err = r.runDisasters(ctx, count)
-	} else if err == nil && *only == "disaster" {
-		err = r.runDisasters(ctx, *kills)
+	if err = r.start(ctx, dir, program); err == nil {
+		switch r.mode {
+		case randomFaults:
+			err = r.runRandomFaults(ctx, *only, *kills, cmp.Or(*disasters, max(2, *kills/16)))
+		case siteFaults:
+			err = r.underLoad(ctx, r.runSiteFaults)
+		case benchmark:
+			err = r.runBenchmark(ctx)
+		}
 	}
 	if err == nil {
 		err = r.cluster.Stop() // a node that is killed writes no coverage
@@ -150,7 +162,7 @@ func runInNamespaces() error {
 		err = errors.Join(r.cluster.unmountSmallDisks(), os.RemoveAll(dir))
 	}
 	r.updateOutcome()
-	return errors.Join(json.NewEncoder(os.Stdout).Encode(r.out), err)
+	return errors.Join(json.NewEncoder(os.Stdout).Encode(r.out), err, missedGoals(r.out.Figures))
 }
 
 var startTime = time.Now()
@@ -159,25 +171,39 @@ func logf(format string, args ...any) {
 	fmt.Printf("%7.1f s  %s\n", time.Since(startTime).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// runRounds starts the cluster, and runs rounds until enough nodes were killed. At least a tenth of
-// the kills must be kills of the leader.
-func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (err error) {
+// start creates the network and the cluster.
+func (r *run) start(ctx context.Context, dir, program string) (err error) {
 	if err := createNetwork(ctx, operational+recovery); err != nil {
 		return err
 	}
+	if r.wan, err = newWAN(ctx); err != nil {
+		return err
+	}
 	logf("five nodes, each in a network namespace of its own")
-	if r.cluster, err = newCluster(ctx, dir, program, r.hasSinks); err != nil {
-		return err
+	if r.cluster, err = newCluster(ctx, dir, program, r.clusterOptions); err == nil && r.hasSinks {
+		r.collector, err = startCollector(ctx, r.cluster)
 	}
-	if r.hasSinks {
-		if r.collector, err = startCollector(ctx, r.cluster); err != nil {
-			return err
-		}
+	return err
+}
+
+// runRandomFaults runs the rounds, and then the disasters.
+func (r *run) runRandomFaults(ctx context.Context, only string, kills, disasters int) error {
+	if only == "disaster" {
+		kills, disasters = 1, kills
 	}
+	err := r.underLoad(ctx, func(ctx context.Context) error { return r.runRounds(ctx, kills) })
+	if err == nil && r.hasSinks { // before the disasters: a disk that is set back writes other lines under the same numbers
+		err = r.checkCollector(ctx)
+	}
+	if err == nil && (only == "" || only == "disaster") {
+		err = r.runDisasters(ctx, disasters)
+	}
+	return err
+}
+
+// underLoad calls do while the clients work. Its context ends if a client gets a wrong answer.
+func (r *run) underLoad(ctx context.Context, do func(context.Context) error) (err error) {
 	if r.workload, err = newWorkload(ctx, r.cluster, newHistory()); err != nil {
-		return err
-	}
-	if err := startRelay(ctx, r.cluster.nodes); err != nil {
 		return err
 	}
 	if err := r.storeCredentials(ctx); err != nil {
@@ -191,7 +217,9 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 		group.Wait()
 	}()
 	group.Go(func() { r.workload.run(ctx, r.out.Seed) })
-	group.Go(func() { r.rotator.run(ctx) })
+	if r.mode == randomFaults {
+		group.Go(func() { r.rotator.run(ctx) })
+	}
 	if r.hasSinks {
 		group.Go(func() {
 			if err := r.collector.disturb(ctx, rand.New(rand.NewPCG(r.out.Seed, syslogPort))); err != nil {
@@ -206,14 +234,20 @@ func (r *run) runRounds(ctx context.Context, dir, program string, kills int) (er
 		case <-ctx.Done():
 		}
 	})
+	return errors.Join(do(ctx), context.Cause(ctx))
+}
+
+// runRounds runs rounds until enough nodes were killed. At least a tenth of the kills must be kills
+// of the leader.
+func (r *run) runRounds(ctx context.Context, kills int) error {
 	for r.out.Kills < kills || r.out.LeaderKills < kills/10 || r.isLong && len(r.missedFailpoints()) > 0 {
 		if err := r.round(ctx); err != nil {
-			return errors.Join(err, context.Cause(ctx))
+			return err
 		}
 	}
 	for more := extraRounds; more > 0 && r.unchecked() != nil; more-- {
 		if err := r.round(ctx); err != nil {
-			return errors.Join(err, context.Cause(ctx))
+			return err
 		}
 	}
 	return r.unchecked()
@@ -249,6 +283,8 @@ func (r *run) round(ctx context.Context) error {
 			f = fault{name: "crash in retirement", inject: (*run).crashInRetirement}
 		} else if n == 4 && r.hasSinks && r.out.Replaced == 0 { // so that one node never returns
 			f = fault{name: "empty disk", inject: (*run).loseVoterDisk}
+		} else if i := slices.IndexFunc(faults, func(f fault) bool { return f.name == siteLoss }); n == 2 && i >= 0 && len(r.out.SiteFaults) == 0 {
+			f = faults[i] // so that each run loses one
 		}
 		names = append(names, f.name)
 		r.out.Faults++
@@ -284,83 +320,4 @@ func medianAndWorst(times []time.Duration) (median, worst float64) {
 		return 0, 0
 	}
 	return times[len(times)/2].Seconds(), times[len(times)-1].Seconds()
-}
-
-// rotator rotates the master key again and again. If its command fails because nodes are down, it
-// runs the command again, which continues the rotation.
-type rotator struct {
-	cluster    *cluster
-	inProgress sync.Mutex // locked during a rotation
-	completed  atomic.Int64
-	workload   *workload
-
-	wantsBreakIn atomic.Bool       // the next rotation is to have --after-break-in
-	standing     atomic.Uint64     // rotations under standing orders
-	counted      map[uint64]uint64 // the same, by the number of the standing order
-}
-
-// rotationTimeout is how long one rotation command may take. It is long because nodes end and start
-// meanwhile.
-const rotationTimeout = time.Minute
-
-func (r *rotator) run(ctx context.Context) {
-	for n := 0; ctx.Err() == nil; n++ {
-		r.inProgress.Lock()
-		err := r.rotate(ctx, []string{"", "restricted", "online"}[n%3])
-		r.inProgress.Unlock()
-		if err != nil && ctx.Err() == nil {
-			r.workload.fail("%w", err)
-			return
-		}
-		sleep(ctx, 100*time.Millisecond) // so that check and others can lock inProgress
-	}
-}
-
-// rotate orders a rotation with a policy. Without a policy it waits for the standing order.
-func (r *rotator) rotate(ctx context.Context, policy string) error {
-	switch policy {
-	case "":
-		return r.awaitStandingRotation(ctx)
-	case "restricted":
-		r.workload.restrictions.changes.Add(1)
-		defer r.workload.restrictions.changes.Add(1)
-	}
-	args := []string{"tke", "auto-mk-rotate", "--policy", policy}
-	if r.wantsBreakIn.Swap(false) {
-		args = append(args, "--after-break-in")
-		r.workload.paused.Lock()
-		defer r.workload.paused.Unlock()
-		if err := r.workload.signIn(r.cluster); err != nil { // they get tokens with their next calls
-			return err
-		}
-	}
-	return retry(ctx, "no rotation was completed", func(ctx context.Context) error {
-		_, err := r.cluster.Run(ctx, args...)
-		if err == nil {
-			r.completed.Add(1)
-		}
-		return err
-	})
-}
-
-// retry calls do until it succeeds. failure begins the error if that takes too long.
-func retry(ctx context.Context, failure string, do func(context.Context) error) (err error) {
-	for deadline := time.Now().Add(2 * recoveryTimeout); time.Now().Before(deadline) && ctx.Err() == nil; {
-		call, cancel := context.WithTimeout(ctx, rotationTimeout)
-		err = do(call)
-		cancel()
-		if err == nil {
-			return nil
-		}
-		sleep(ctx, 200*time.Millisecond)
-	}
-	return fmt.Errorf("%s within %v: %w", failure, 2*recoveryTimeout, errors.Join(err, ctx.Err()))
-}
-
-// sleep waits for d, or until the context ends.
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

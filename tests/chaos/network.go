@@ -11,7 +11,6 @@ import (
 	"os/exec"
 	"runtime"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -64,6 +63,11 @@ func createNetwork(ctx context.Context, nodes uint32) error {
 			fmt.Sprintf("-n n%d addr add %s/24 dev eth0", n, secondAddress(n)),
 			fmt.Sprintf("-n n%d link set eth0 up", n), fmt.Sprintf("-n n%d link set lo up", n))
 	}
+	return runIP(ctx, steps...)
+}
+
+// runIP runs the program ip once for each step.
+func runIP(ctx context.Context, steps ...string) error {
 	for _, step := range steps {
 		if err := runTool(ctx, "ip", strings.Fields(step)...); err != nil {
 			return err
@@ -86,29 +90,31 @@ func runTool(ctx context.Context, name string, args ...string) error {
 // dialInNamespace connects to an address in the network namespace of a node, such as a port on its
 // loopback interface.
 func dialInNamespace(ctx context.Context, node uint32, address string) (net.Conn, error) {
+	return inNamespace(node, func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "tcp", address) })
+}
+
+// inNamespace calls open in the network namespace of a node.
+func inNamespace[T any](node uint32, open func() (T, error)) (opened T, err error) {
 	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
 	here, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
-		runtime.UnlockOSThread()
-		return nil, err
+		return opened, err
 	}
 	defer here.Close()
 	there, err := os.Open(fmt.Sprintf("/run/netns/n%d", node))
 	if err != nil {
-		runtime.UnlockOSThread()
-		return nil, err
+		return opened, err
 	}
 	defer there.Close()
 	if err := unix.Setns(int(there.Fd()), unix.CLONE_NEWNET); err != nil {
-		runtime.UnlockOSThread()
-		return nil, err
+		return opened, err
 	}
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	opened, err = open()
 	if back := unix.Setns(int(here.Fd()), unix.CLONE_NEWNET); back != nil {
 		panic(back) // this thread would stay in the wrong namespace
 	}
-	runtime.UnlockOSThread()
-	return conn, err
+	return opened, err
 }
 
 // partitionKinds are the kinds of network faults. They affect only traffic between nodes, so that
@@ -158,7 +164,7 @@ var partitionKinds = []struct {
 		})
 	}},
 	{"round trips of 200 ms", func(r *run, ctx context.Context) error {
-		return r.forEachPair(ctx, func(n, other *node) error { return n.routeThroughRelay(ctx, other) })
+		return r.wan.spread(ctx, "abcde", 200*time.Millisecond)
 	}},
 }
 
@@ -182,14 +188,11 @@ func (r *run) partitionNetwork(ctx context.Context) error {
 		r.sleepUpTo(ctx, 2*time.Second)
 	}
 	for _, n := range r.cluster.nodes {
-		if err := errors.Join(n.iptables(ctx, "-F"), n.iptables(ctx, "-t", "nat", "-F")); err != nil {
-			return err
-		}
-		if err := n.resetConnections(ctx); err != nil { // existing connections may still go through the relay
+		if err := n.iptables(ctx, "-F"); err != nil {
 			return err
 		}
 	}
-	return nil
+	return r.wan.spread(ctx, onePlace, 0)
 }
 
 // isolate drops all traffic between some nodes and the others.
@@ -228,99 +231,4 @@ func (r *run) forEachPair(_ context.Context, do func(n, other *node) error) erro
 // iptables runs iptables with args in the network namespace of the node.
 func (n *node) iptables(ctx context.Context, args ...string) error {
 	return runTool(ctx, "ip", append([]string{"netns", "exec", fmt.Sprintf("n%d", n.Number), "iptables", "-w"}, args...)...)
-}
-
-// routeThroughRelay sends the traffic from n to other through the relay.
-func (n *node) routeThroughRelay(ctx context.Context, other *node) error {
-	var errs error
-	for _, way := range []struct {
-		protocol string
-		port     int
-	}{{"tcp", other.Port + 1}, {"tcp", other.Port + 2}, {"udp", other.Port + 2}} {
-		errs = errors.Join(errs, n.iptables(ctx, "-t", "nat", "-A", "OUTPUT", "-p", way.protocol, "-d", address(other.Number),
-			"--dport", fmt.Sprint(way.port), "-j", "DNAT", "--to-destination", net.JoinHostPort(bridgeAddress, fmt.Sprint(way.port))))
-	}
-	return errors.Join(errs, n.resetConnections(ctx))
-}
-
-// resetConnections closes the node's connections to other nodes. The node then opens new
-// connections, which follow the current rules of iptables.
-func (n *node) resetConnections(ctx context.Context) error {
-	rule := []string{"OUTPUT", "-p", "tcp", "-m", "multiport", "--dports", "8444:8499", "-m", "conntrack", "--ctstate", "ESTABLISHED", "-j", "REJECT", "--reject-with", "tcp-reset"}
-	if err := n.iptables(ctx, append([]string{"-I"}, rule...)...); err != nil {
-		return err
-	}
-	sleep(ctx, 150*time.Millisecond) // a connection is reset when it sends a packet. In two heartbeats each connection does
-	return n.iptables(ctx, append([]string{"-D"}, rule...)...)
-}
-
-// relayDelay is how long the relay delays each byte, in each direction.
-const relayDelay = 100 * time.Millisecond
-
-// startRelay starts the relay, which delays traffic between nodes. It listens at the address of the
-// bridge, at the cluster port of each node, and forwards to that node.
-func startRelay(ctx context.Context, nodes []*node) error {
-	for _, n := range nodes {
-		port := n.Port + 1
-		listener, err := net.Listen("tcp", fmt.Sprintf("%s:%d", bridgeAddress, port))
-		if err != nil {
-			return err
-		}
-		context.AfterFunc(ctx, func() { listener.Close() })
-		go acceptRelayed(listener, fmt.Sprintf("%s:%d", address(n.Number), port))
-	}
-	return nil
-}
-
-func acceptRelayed(listener net.Listener, there string) {
-	for {
-		conn, err := listener.Accept()
-		if err != nil {
-			return
-		}
-		go func() {
-			other, err := net.Dial("tcp", there)
-			if err != nil {
-				conn.Close()
-				return
-			}
-			var both sync.WaitGroup
-			both.Go(func() { copyDelayed(other, conn) })
-			both.Go(func() { copyDelayed(conn, other) })
-			both.Wait()
-		}()
-	}
-}
-
-// copyDelayed copies from one connection to another with a delay of relayDelay. When either
-// connection ends, it closes both.
-func copyDelayed(to, from net.Conn) {
-	type piece struct {
-		due   time.Time
-		bytes []byte
-	}
-	pieces := make(chan piece, 1024)
-	go func() {
-		defer close(pieces)
-		for {
-			buffer := make([]byte, 32<<10)
-			n, err := from.Read(buffer)
-			if n > 0 {
-				pieces <- piece{time.Now().Add(relayDelay), buffer[:n]}
-			}
-			if err != nil {
-				return
-			}
-		}
-	}()
-	for p := range pieces {
-		time.Sleep(time.Until(p.due))
-		if _, err := to.Write(p.bytes); err != nil {
-			break
-		}
-	}
-	to.Close()
-	from.Close()
-	for range pieces { // so that the reader can end
-	}
 }

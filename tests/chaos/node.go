@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"tumbler/api/client"
 	"tumbler/cli/devcluster"
 	"tumbler/tests/harness"
 )
@@ -21,6 +22,8 @@ import (
 // node is one node of the cluster. It runs in its own network namespace.
 type node struct {
 	*devcluster.Node
+	kms             *client.KMS    // calls only this node
+	admin           *client.Client // likewise
 	log             *harness.LogReader
 	armedFailpoints []string
 	moved           bool // the node is at its second address now
@@ -29,14 +32,24 @@ type node struct {
 
 // newNode adds a node to the cluster, and creates its directory. The node has the default Raft
 // timeouts, because the run measures how soon writes succeed after the kill of a leader.
-func newNode(c *cluster, number uint32, hasSink bool) (*node, error) {
+func newNode(c *cluster, number uint32) (*node, error) {
 	n := &node{Node: &devcluster.Node{Role: "operational", Host: address(number), Port: 8433 + 10*int(number)}}
 	if number > operational {
 		n.Role = "recovery"
 	}
 	settings := "disk: {min_free_mib: 16, reserve_mib: 4}\nlog: {level: debug, format: text}"
 	settings += "\nkeys: {policy_month: 10s}" // the leader then moves KMIP objects every second
-	if hasSink {
+	switch c.mode {
+	case randomFaults:
+	case siteFaults:
+		settings += "\ntimeouts: {fence: 10s}" // many rotations end without a site
+	case benchmark:
+		settings = "log: {format: text}"
+	}
+	if c.sites != "" {
+		settings += "\nreads: kept-lease\nsite: " + c.sites.of(number)
+	}
+	if c.hasSinks {
 		settings += sinkSettings(number)
 	}
 	if err := c.AddNode(n.Node, settings); err != nil {
@@ -56,6 +69,9 @@ func newNode(c *cluster, number uint32, hasSink bool) (*node, error) {
 	n.Prepare = func(command *exec.Cmd) {
 		enter := exec.Command("ip", "netns", "exec", fmt.Sprintf("n%d", number), command.Path)
 		command.Path, command.Args = enter.Path, append(enter.Args, command.Args[1:]...)
+		if c.mode == benchmark {
+			return
+		}
 		command.Env = append(os.Environ(), "TUMBLER_FAILPOINTS="+n.Path("points"), "TUMBLER_CLOCK="+n.Path("clock"))
 		command.Env = append(command.Env, "TUMBLER_CLOCK_RATE="+[]string{"0.9", "1.1"}[number%2]) // read leases must hold with the slowest and the fastest clock
 		if n.isSetBack {                                                                          // the snapshot of a real disk would keep the inodes, so that the node sees no copy
@@ -64,7 +80,7 @@ func newNode(c *cluster, number uint32, hasSink bool) (*node, error) {
 		n.log = harness.NewLogReader(command.Stdout.(*os.File))
 		command.Stdout, command.Stderr = n.log, n.log
 	}
-	if hasSmallDisk(number) {
+	if c.hasSmallDisk(number) {
 		return n, n.mountSmallDisk()
 	}
 	return n, nil
