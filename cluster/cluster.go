@@ -455,6 +455,16 @@ func (c *Cluster) Call(ctx context.Context, number uint32, method string, body [
 	return c.calls.call(ctx, number, "x-"+method, body)
 }
 
+// CallAt is like Call for the node with this number at an address, which need not be a member. The
+// method must be one of HandleAnyNode.
+func (c *Cluster) CallAt(ctx context.Context, number uint32, address, method string, body []byte) ([]byte, error) {
+	answer, peer, err := c.calls.post(ctx, address, number, "x-"+method, body)
+	if err == nil && peer != number {
+		return nil, fmt.Errorf("%w: node %d answers at %s, not node %d", ErrWrongPeer, peer, address, number)
+	}
+	return answer, err
+}
+
 // LogEntries returns up to limit entries of this node's log, beginning with the index from. The
 // last entries of the log may not be committed yet.
 func (c *Cluster) LogEntries(from uint64, limit int) ([]storage.LogEntry, error) {

@@ -87,9 +87,7 @@ func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, 
 	next := c.clone()
 	u.activateCommitted(next, o.CurrentPattern)
 	next.identitySeed, next.publicIdentity = fresh.identitySeed, fresh.publicIdentity
-	next.Incarnation, next.LastOrder, next.OpenOrder = o.Subject.Incarnation, o.Number, nil
-	next.Registers, next.newKey, next.importerSecret, next.keyParts = next.Registers.ClearNew(), nil, nil, nil
-	next.Standing, next.SetAside, next.setAsideKey = standingOrder{}, nil, nil
+	next.beginIncarnation(o)
 	next.AuditHead = order.AuditHead{} // the new node has its own audit log
 	next.Generation++
 	if err := u.file.write(next); err != nil {
@@ -100,6 +98,14 @@ func (u *Unit) restoreContent(c *content, sign func(Status) (order.SignedOrder, 
 	return nil
 }
 
+// beginIncarnation moves the content into the incarnation that a restore creates, and ends its open
+// and its standing order.
+func (c *content) beginIncarnation(o *order.Order) {
+	c.Incarnation, c.LastOrder, c.OpenOrder = o.Subject.Incarnation, o.Number, nil
+	c.Registers, c.newKey, c.importerSecret, c.keyParts = c.Registers.ClearNew(), nil, nil, nil
+	c.Standing, c.SetAside, c.setAsideKey = standingOrder{}, nil, nil
+}
+
 // checkRestorable returns an error unless the order allows to restore the content as a unit with
 // the given identity.
 func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identity) error {
@@ -107,6 +113,8 @@ func (u *Unit) checkRestorable(c *content, o *order.Order, identity order.Identi
 	switch {
 	case o.Kind != order.Restore:
 		return errorf(ErrOrderForeign, "its kind is %v, not %v", o.Kind, order.Restore)
+	case o.Takeover != nil:
+		return errorf(ErrOrderForeign, "it is for a takeover")
 	case c.Cluster.IsZero() || o.Cluster != c.Cluster || o.Instance != c.Instance:
 		return errorf(ErrOrderForeign, "it is for cluster %v, instance %v, but the file belongs to cluster %v, instance %v",
 			o.Cluster, o.Instance, c.Cluster, c.Instance)

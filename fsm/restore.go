@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"errors"
 	"math"
 	"slices"
@@ -19,10 +20,12 @@ type Restoration struct {
 	At             Time
 	Practice       bool // see Cluster.Practice
 	Backup         Time // when the backup was made
+	// Others are the units of a takeover after the first, in the order of their numbers.
+	Others []RestoredUnit
 }
 
-// ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with one
-// unit, in a new incarnation. Raft must not use the store yet. The caller has checked the
+// ApplyRestoration changes the state from a backup: it becomes the state of a new cluster with the
+// order's units, in a new incarnation. Raft must not use the store yet. The caller has checked the
 // signatures, and the unit has applied the order. If the error is a *CommandError, nothing was
 // changed.
 func (s *Store) ApplyRestoration(c Restoration) error {
@@ -53,13 +56,9 @@ func (t *tx) restore(c *Restoration) error {
 	if err := t.checkRestoration(o, c); err != nil {
 		return err
 	}
-	self := o.Subject.Units[0]
-	s, err := decodeReport(self.Number, self.Identity, c.Report)
+	units, retired, err := t.restoredUnits(o, digest, c)
 	if err != nil {
 		return err
-	}
-	if s.Report.Role != self.Role || s.Cluster != o.Cluster || s.Incarnation != o.Subject.Incarnation || s.Report.LastOrder != o.Number {
-		return ErrStatementMalformed.with("the crypto unit made the report before it applied the order")
 	}
 	t.recordOrder(o, digest, &SubmitOrder{Order: c.Order, At: c.At}, c.Administrators)
 	t.endStandingOrder(digest, c.At)
@@ -69,12 +68,13 @@ func (t *tx) restore(c *Restoration) error {
 	for _, u := range t.control.units {
 		t.remove(dbKey(prefixUnit, u32(u.Number)))
 	}
-	t.mutableControl().units = []Unit{{Number: self.Number, Role: self.Role, Identity: self.Identity, Report: c.Report, EnrolledBy: digest}}
-	t.setGeneration(self.Number, s.Generation, c.Report)
+	t.mutableControl().units = units
+	for _, u := range units {
+		t.setGeneration(u.Number, u.Generation, u.Report)
+	}
 	t.removePrefix(dbKey(prefixToken)) // otherwise nodes could still join with old tokens
 	t.setSites(Sites{}, c.At)          // after closeOpenOrder, so that it causes no cutover
 	t.removePrefix(dbKey(prefixProposal))
-	retired := t.retiredKeysOf(self.Number, append(slices.Clip(c.Retired), s.Report.Registers.CurrentPattern), c.At)
 	cluster := t.mutableCluster()
 	cluster.Incarnation, cluster.LastOrder, cluster.Administrators, cluster.Retired = uint32(o.Subject.Incarnation), o.Number, c.Administrators, retired
 	cluster.Practice, cluster.Epochs.Restored = c.Practice, cluster.Epochs.Current
@@ -96,12 +96,14 @@ func (t *tx) checkRestoration(o *order.Order, c *Restoration) error {
 		return ErrNoMasterKey
 	case o.CurrentPattern != cluster.Pattern:
 		return ErrOrderPattern.with("it names %v, the backup has %v", o.CurrentPattern, cluster.Pattern)
-	case len(o.Subject.Units) != 1:
+	case len(o.Subject.Units) != 1 && o.Takeover == nil:
 		return ErrOrderUnits.with("the new cluster starts with one unit, the order names %d", len(o.Subject.Units))
+	case len(o.Subject.Units) != 1+len(c.Others):
+		return ErrOrderUnits.with("%d units have applied the order, which names %d", 1+len(c.Others), len(o.Subject.Units))
 	case o.Subject.Incarnation <= uint64(cluster.Incarnation) || o.Subject.Incarnation > math.MaxUint32:
 		return ErrOrderCluster.with("incarnation %d cannot follow %d", o.Subject.Incarnation, cluster.Incarnation)
 	}
-	if err := t.control.checkOrder(o, c.At); err != nil {
+	if err := cmp.Or(t.control.checkOrder(o, c.At), t.checkTakeover(o, c)); err != nil {
 		return err
 	}
 	list, err := order.DecodeAdministrators(c.Administrators)
@@ -129,7 +131,7 @@ func (t *tx) closeOpenOrder(o *order.Order, digest Digest, at Time) error {
 	return t.undoRotation(o, digest, StateCancelled, at)
 }
 
-// retiredKeysOf returns the retired keys of the restored cluster, whose only unit has the given
+// retiredKeysOf returns the retired keys of a unit in the restored cluster, which has the given
 // master keys. The master key of the cluster is not one of them, even if the unit has it as a
 // retired key: the recovery after the restore makes it the current one again.
 func (t *tx) retiredKeysOf(unit uint32, keys []Pattern, now Time) (retired []RetiredKey) {

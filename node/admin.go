@@ -30,6 +30,9 @@ func (n *Node) newAdminBackend() admin.Backend {
 		Findings:    n.lastFindings,
 		AuditLogs:   auditLogs{n},
 
+		TakeoverStatus: n.takeover.status,
+		TakeOver: n.takeover.accept,
+
 		Now:      n.clock.Now,
 		Audit:    n.audit,
 		Requests: n.requests,

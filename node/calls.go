@@ -42,6 +42,8 @@ const (
 	callEnforce           = "enforce-revocations"
 	callSearchAudit       = "audit-search"
 	callTakeKeys          = "take-keys"
+	callTakeoverShare = "takeover-share"
+	callTakeoverNotice = "takeover-notice"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as
@@ -70,6 +72,8 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callEnforce, n.handleEnforce)
 	n.cluster.Handle(callSearchAudit, n.handleSearchAudit)
 	n.cluster.Handle(callTakeKeys, n.intake.handleTakeKeys)
+	n.cluster.HandleAnyNode(callTakeoverShare, n.takeover.handleShare)
+	n.cluster.HandleAnyNode(callTakeoverNotice, n.takeover.handleNotice)
 }
 
 // answer is the answer of one node to callAll.

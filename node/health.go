@@ -177,7 +177,7 @@ func (n *Node) notReadyReason() string {
 		return reason
 	}
 	_, hasLeader := n.cluster.Leader()
-	if reason := n.joiner.progress(); reason != "" {
+	if reason := cmp.Or(n.joiner.progress(), n.takeover.progress()); reason != "" {
 		return reason
 	}
 	switch {

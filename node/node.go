@@ -5,6 +5,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -89,6 +90,7 @@ type Node struct {
 	setAside     *setAsideKeys
 	cleaner      *cleaner
 	intake       *keyIntake
+	takeover siteTakeover
 
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs
@@ -110,16 +112,26 @@ type Node struct {
 // then is the node ready (/readyz). It stops by itself if its disk fails, its unit was removed,
 // somebody restored an old copy of its unit's file, or its state differs from that of the others.
 func Run(ctx context.Context, config Config) error {
-	type result struct {
-		node *Node
-		err  error
-	}
 	hangup := handleSignals()
 	log := openLog(config, os.Stderr)
 	defer log.Close()
 	log.CaptureLibraryLogs()
 	for _, warning := range config.warnings {
 		log.Warn("correct the configuration", "advice", warning)
+	}
+	for ctx.Err() == nil {
+		if err := runOnce(ctx, config, log, hangup); !errors.Is(err, errRestart) {
+			return err
+		}
+	}
+	return nil
+}
+
+// runOnce opens a node, and serves until it stops.
+func runOnce(ctx context.Context, config Config, log *logqueue.Log, hangup <-chan os.Signal) error {
+	type result struct {
+		node *Node
+		err  error
 	}
 	failed, opened := make(chan error, 1), make(chan result, 1)
 	go func() {
@@ -166,6 +178,9 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 		return nil, err
 	}
 	if err := errors.Join(config.CheckRestoreComplete(), config.checkNotDiverged()); err != nil {
+		return nil, err
+	}
+	if err := n.takeover.open(n); err != nil {
 		return nil, err
 	}
 	n.checkDescriptors()
@@ -271,7 +286,7 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store, opened func() *cluste
 		Admit:          n.admit,
 		MayRemove:      n.mayRemove,
 		VerifyProposal: n.newProposalVerifier(store, opened).Verify,
-		IsRevoked:      store.IsRevoked,
+		IsRevoked:      n.takeover.isRevokedIn(store),
 		ClientLatency:  n.clientLatency.Longest,
 		Logger:         n.log.Named("cluster"),
 	}
@@ -325,6 +340,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.work.Go(func() { n.systemd.run(ctx, n.notReadyReason) })
 	n.work.Go(func() { n.startCheck.run(ctx, n.log) })
 	n.work.Go(func() { n.storeCheck.run(ctx) })
+	n.work.Go(func() { n.takeover.run(ctx) })
 	if n.config.Sealing.Type == SealingTransit { // not in n.work: an engine or a file system that hangs must not delay the stop
 		go n.sealingToken.keepAlive(ctx, n.config, n.log.Named("sealing"))
 	}
@@ -334,6 +350,13 @@ func (n *Node) serve(ctx context.Context) error {
 	case err = <-n.failed:
 	case <-n.cluster.Failed():
 		err = n.cluster.Err()
+	}
+	if errors.Is(err, errRestart) {
+		n.log.Info(err.Error())
+		n.cluster.PrepareShutdown()
+		stop()
+		closeServers(servers, restartTimeout)
+		return cmp.Or(n.closeAfter(nil), err)
 	}
 	if err = n.config.explainError(err); err != nil {
 		n.log.Error("the node cannot continue, and stops", "error", err)
@@ -348,16 +371,23 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	stop()
 	n.systemd.reportStop(err)
+	closeServers(servers, shutdownTimeout)
+	return errors.Join(err, n.closeAfter(err))
+}
+
+func closeServers(servers []func(timeout time.Duration), timeout time.Duration) {
 	var closing sync.WaitGroup
 	for _, closeServer := range servers {
-		closing.Go(func() { closeServer(shutdownTimeout) })
+		closing.Go(func() { closeServer(timeout) })
 	}
 	closing.Wait()
-	return errors.Join(err, n.closeAfter(err))
 }
 
 // shutdownTimeout is how long a node that stops waits for the requests that it is processing.
 const shutdownTimeout = 5 * time.Second
+
+// restartTimeout is the same for errRestart. The requests wait for a leader that does not come.
+const restartTimeout = 2 * time.Second
 
 func (n *Node) close() error {
 	return errors.Join(n.closeAudit(), n.cluster.Close(), n.store.Close(), n.unit.Close(), n.lockFile.Close())

@@ -215,6 +215,7 @@ func (n *Node) ownSelfCheck() client.SelfCheck {
 	check := client.SelfCheck{Certificate: n.certificateReport(), Backups: n.backups.report(), ErasesKeys: new(ErasesKeys())}
 	check.Cleanup, check.KeysSetAside = n.cleaner.report(), int(n.setAside.lacking.Load())
 	check.SetAside = cmp.Or(n.setAside.report.Load(), &client.SetAside{})
+	check.KeptByTakeover = loadText(&n.takeover.kept)
 	check.Sealing, check.FIPS = n.resealer.report(), FIPS()
 	check.SealingTokenEnds = n.sealingToken.dueEnd(time.Now())
 	check.SealingTokenProblem = n.sealingToken.known().Problem

@@ -61,7 +61,7 @@ func (n *Node) openServers() (closers []func(timeout time.Duration), err error) 
 		return nil, err
 	}
 	apiServer := startServer("api", tap.Listener("api", apiPort), apiConnectionLimits, api,
-		overload.ListenerConfig{TLS: n.credentials.ServerConfig(), IsRevoked: n.store.IsRevoked, OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
+		overload.ListenerConfig{TLS: n.credentials.ServerConfig(), IsRevoked: n.takeover.isRevokedIn(n.store), OtherClientCAs: n.kms.WorkloadAuthorities}, n.log.Named("api"))
 	for _, end := range endWaits {
 		apiServer.http.RegisterOnShutdown(end)
 	}

@@ -93,7 +93,7 @@ func NeedsOperator(err error) bool {
 	return !sealing.IsTemporary(err) && slices.ContainsFunc([]error{
 		errRemoved, errWrongInstance, errRestoreIncomplete, errJoinPlan, ErrStateDiverged, reconcile.ErrOldUnitFile, cryptounit.ErrStateFile,
 		cluster.ErrLogCopied, cluster.ErrOldLogCopy, storage.ErrEntriesLost, storage.ErrForeignSnapshot, fsm.ErrNewerCluster,
-		sealing.ErrPINRejected, salvage.ErrDamaged, errWrongUser,
+		sealing.ErrPINRejected, salvage.ErrDamaged, errWrongUser, errTakenOver,
 	}, func(lasting error) bool { return errors.Is(err, lasting) })
 }
 

@@ -192,6 +192,9 @@ func (r *Reconciler) rotationStep(view *fsm.View, rotation fsm.Rotation) stepFun
 	if self, ok := decoded.Order.Unit(r.config.Number); !ok || self.Identity != r.config.Unit.Status().Identity {
 		return nil
 	}
+	if decoded.Order.Incarnation != uint64(view.Cluster().Incarnation) { // a takeover has ended it
+		return nil
+	}
 	isNext := func(step order.Step, kind order.StatementKind) bool {
 		return decoded.LatestStatement(kind, r.config.Number) == nil && order.Needs(step, r.config.Number, decoded) == nil
 	}

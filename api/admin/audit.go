@@ -172,6 +172,8 @@ func auditDetail(entry *audit.Call, value any) string {
 		if signed, err := order.DecodeSignedIntake(v.Intake); err == nil {
 			return fmt.Sprintf("intake %v", signed.Digest())
 		}
+	case client.TakeoverRequest:
+		return fmt.Sprintf("%s, dry run %t", auditDetail(entry, client.SubmitOrderRequest{Order: v.Order}), v.DryRun)
 	case client.TakenKeys:
 		return fmt.Sprintf("%d taken, %d not taken", len(v.Taken), len(v.NotTaken))
 	case client.SubmittedOrder:

@@ -165,6 +165,10 @@ type Backend struct {
 	// TakeKeys verifies a batch of keys from a backup, and adds them to the state. It may be nil.
 	TakeKeys func(context.Context, client.TakeKeysRequest) (client.TakenKeys, error)
 
+	// TakeoverStatus and TakeOver let the site of this node take over. They may be nil.
+	TakeoverStatus func() (client.TakeoverStatus, error)
+	TakeOver func(client.TakeoverRequest) error
+
 	// PlanJoin makes a new node try to join until the cluster admits it. It may be nil.
 	PlanJoin func(client.JoinPlan) error
 

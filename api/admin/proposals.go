@@ -103,9 +103,11 @@ func (s *Server) SubmitOrder(ctx context.Context, der []byte) error {
 func (s *Server) signedChanges(ctx context.Context, _ request) (client.SignedChanges, error) {
 	out := client.SignedChanges{Orders: [][]byte{}}
 	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
-		records, err := v.OrdersOfKinds(order.Enroll, order.Unenroll, order.ChangeAdministrators)
+		records, err := v.OrdersOfKinds(order.Enroll, order.Unenroll, order.ChangeAdministrators, order.Restore)
 		for _, r := range records {
+			if r.Kind != order.Restore.String() || isTakeover(r.Order) {
 			out.Orders = append(out.Orders, r.Order)
+}
 		}
 		return err
 	})

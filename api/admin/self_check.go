@@ -38,6 +38,7 @@ func (s *Server) addSelfCheck(out *client.Status, v *fsm.View) {
 				"without notice, because %s: see docs/operate/sealing.md", m.Number, m.SealingTokenProblem))
 		}
 		out.Advisories = append(out.Advisories, sealingAdvisories(m)...)
+		addKeptByTakeover(out, v, m)
 		if m.KeysSetAside > 0 {
 			out.Advisories = append(out.Advisories, fmt.Sprintf("node %d has set aside keys that the cluster lacks (%d). "+
 				"Programs may use them if a machine was set back to a snapshot. `tumbler cluster backup take-keys` gets them back from a rescue: "+

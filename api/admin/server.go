@@ -134,6 +134,8 @@ func (s *Server) endpoints() []endpoint {
 		route("GET", "/cluster/backup", Operator, s.limitConcurrency(s.backup), "unit"),
 		route("GET", "/cluster/rescue", Operator, s.limitConcurrency(s.rescue), "unit"),
 		route("POST", "/cluster/take-keys", Operator, s.limitConcurrency(handleJSON(s, s.takeKeys))),
+		route("GET", "/cluster/takeover", Operator, s.limitConcurrency(handleNoBody(s, s.takeoverStatus))),
+		route("POST", "/cluster/takeover", Operator, s.limitConcurrency(handleJSON(s, s.takeOver))),
 		route("GET", "/cluster/profile", Operator, handleNoBody(s, s.profile), "seconds"),
 		route("GET", "/cluster/backups", Auditor, s.limitConcurrency(handleNoBody(s, s.keptBackups))),
 		route("GET", "/cluster/exposed", Operator, s.limitConcurrency(handleNoBody(s, s.exposed)), "kind", "after"),

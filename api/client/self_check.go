@@ -28,6 +28,8 @@ type SelfCheck struct {
 	// SetAside names the master keys that those keys need. It is nil from release 0.8.0 and
 	// earlier.
 	SetAside *SetAside `json:"set_aside,omitempty"`
+	// KeptByTakeover is the path of a directory with the node's files from before a takeover.
+	KeptByTakeover string `json:"kept_by_takeover,omitempty"`
 
 	Setup *NodeSetup `json:"setup,omitempty"` // nil: unknown
 

@@ -23,6 +23,7 @@ func Command(s command.Streams) *urfave.Command {
 			joinCommand(s),
 			leaveCommand(s),
 			transferLeaderCommand(s),
+			takeoverCommand(s),
 			upgradeCommands(s),
 			digestCommand(s),
 			profileCommand(s),

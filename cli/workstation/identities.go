@@ -158,10 +158,14 @@ func (i identities) restoredUnits(restore *order.Order) (map[uint32]string, erro
 	if taken || len(numbers) > 0 && number < numbers[0] {
 		return nil, &IncarnationTakenError{Incarnation{restore.Instance, number}, numbers[len(numbers)-1] + 1}
 	}
-	return map[uint32]string{made.Number: made.Identity.String()}, nil
+	units = map[uint32]string{}
+	for _, u := range restore.Subject.Units {
+		units[u.Number] = u.Identity.String()
+	}
+	return units, nil
 }
 
-// RememberRestored stores the only crypto unit of a restored cluster, after CheckRestored. The
+// RememberRestored stores the first crypto units of a restored cluster, after CheckRestored. The
 // original cluster is rejected from then on, unless the restore is for practice.
 func (f *Dir) RememberRestored(restore *order.Order, practice bool) error {
 	all, err := f.loadIdentities()

@@ -94,8 +94,8 @@ type Subject struct {
 	// or whose blobs are quarantined.
 	Order       Digest
 	OrderNumber uint64
-	// Units are the units that are enrolled or unenrolled, that get the master key, or the one unit
-	// that continues after a restore.
+	// Units are the units that are enrolled or unenrolled, that get the master key, or that
+	// continue after a restore. Only a takeover continues with more than one.
 	Units []UnitRef
 	// Pattern names the master key that is recovered or destroyed.
 	Pattern masterkey.Pattern
@@ -158,6 +158,8 @@ type Order struct {
 	// Since is zero unless a standing order continues an earlier one for other units. Then it says
 	// when the present interval began, in whole seconds. It needs feature level 11.
 	Since time.Time
+	// Takeover is nil unless a Restore is the takeover by a site. It needs feature level 12.
+	Takeover *Takeover
 }
 
 // Unit returns the unit with the given number. It returns false if the order does not name that
@@ -258,6 +260,7 @@ type wireOrder struct {
 	RestorePoint wireRestorePoint `asn1:"optional,tag:1"`
 	After        []byte           `asn1:"optional,omitempty,tag:2"`
 	Since        int64            `asn1:"optional,tag:3"` // Unix time in seconds
+	Takeover wireTakeover `asn1:"optional,tag:4"`
 }
 
 // Encode returns the DER of the order. It returns the error of Check if the order is invalid.
@@ -283,6 +286,7 @@ func (o *Order) toWire() wireOrder {
 		Activate: int64(o.Activate), RetiredKey: int64(o.RetiredKey), NotAfter: o.NotAfter.Unix(),
 		Schedule: toWireSchedule(o.Schedule), DerivedFrom: o.DerivedFrom, Retired: toWirePatterns(o.Retired),
 		RestorePoint: toWireRestorePoint(o.RestorePoint), After: emptyIfZero(o.After[:]), Since: optionalSeconds(o.Since),
+		Takeover: toWireTakeover(o.Takeover),
 	}
 }
 
@@ -299,6 +303,7 @@ func DecodeOrder(der []byte) (*Order, error) {
 		Activate: ApprovalMode(r.enum(w.Activate, 255, "activate")), RetiredKey: RetiredKeyPolicy(r.enum(w.RetiredKey, 255, "retired key")),
 		NotAfter: time.Unix(w.NotAfter, 0).UTC(), Schedule: r.schedule(w.Schedule), DerivedFrom: w.DerivedFrom,
 		Retired: r.patterns(w.Retired), RestorePoint: r.restorePoint(w.RestorePoint), Since: r.optionalTime(w.Since, "since"),
+		Takeover: r.takeover(w.Takeover),
 		Subject: Subject{
 			OrderNumber: r.u64(w.Subject.OrderNumber, "subject order number"), Units: r.units(w.Subject.Units),
 			Administrators: w.Subject.Administrators, Blobs: r.blobs(w.Subject.Blobs),

@@ -60,7 +60,7 @@ func (o *Order) Check() error {
 	if err := o.checkKeySource(); err != nil {
 		return err
 	}
-	return cmp.Or(o.checkSubject(), o.checkSchedule(), o.checkRetired(), o.checkDerived(), o.checkRestorePoint())
+	return cmp.Or(o.checkSubject(), o.checkSchedule(), o.checkRetired(), o.checkDerived(), o.checkRestorePoint(), o.checkTakeover())
 }
 
 func checkUnits(units []UnitRef) error {
@@ -150,8 +150,11 @@ func checkFields(want string, fields ...field) error {
 }
 
 func (o *Order) checkSubject() error {
-	s := &o.Subject
-	if err := checkFields(subjectFields[o.Kind],
+	s, want := &o.Subject, subjectFields[o.Kind]
+	if o.Takeover != nil {
+		want = "units, incarnation"
+	}
+	if err := checkFields(want,
 		field{"order", !s.Order.IsZero()}, field{"order number", s.OrderNumber > 0}, field{"units", len(s.Units) > 0},
 		field{"pattern", !s.Pattern.IsZero()}, field{"administrators", len(s.Administrators) > 0}, field{"blobs", len(s.Blobs) > 0},
 		field{"backup", !s.Backup.IsZero()}, field{"incarnation", s.Incarnation > 0}, field{"API key", len(s.APIKey) > 0},

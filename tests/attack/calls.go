@@ -34,6 +34,8 @@ func nodeCalls() []nodeCall {
 		{method: "hello", isOpen: true, body: object},
 		{method: "join", isOpen: true, body: joinRequest},
 		{method: "x-membership-status", isOpen: true, body: func(*target) []byte { return fmt.Appendf(nil, `{"number":%d}`, removedNumber) }},
+		{method: "x-takeover-share", isOpen: true, body: object},
+		{method: "x-takeover-notice", isOpen: true, body: object},
 		{method: "welcome", isOpen: true, body: object},
 		{method: "membership", isOpen: true, body: object},
 		{method: "propose", body: proposeRequest},

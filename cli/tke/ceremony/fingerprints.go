@@ -126,6 +126,11 @@ func (c *Ceremony) CheckAddedUnits(units map[uint32]order.Identity, isOwn bool) 
 func (c *Ceremony) CheckRequestUnits(r *signrequest.SigningRequest) error {
 	cluster, named, added := r.Incarnation(), r.NamedUnits(), r.AddedUnits()
 	isAdded := func(n uint32, identity order.Identity) bool { return added[n] == identity }
+	if r.IsTakeover() {
+		if err := c.checkTakeoverNumber(r.Order); err != nil {
+			return err
+		}
+	}
 	if r.IsRestore() { // its crypto units were part of the lost cluster, so there is nothing to compare
 		if err := c.Dir.CheckRestored(r.Order); err != nil {
 			return err

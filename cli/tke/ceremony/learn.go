@@ -75,6 +75,9 @@ func (c *Ceremony) learn(ctx context.Context) error {
 	if !c.Cluster.TakesProposals {
 		return nil
 	}
+	if err := c.learnTakeovers(ctx); err != nil {
+		return err
+	}
 	k, err := c.readKnowledge()
 	if err != nil || len(k.units) == 0 {
 		return err

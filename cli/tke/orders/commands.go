@@ -15,6 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/sitetakeover"
 	"tumbler/cli/tke/ceremony"
 	"tumbler/cli/tke/signing"
 	"tumbler/cli/tke/signrequest"
@@ -40,7 +41,7 @@ func Command(s command.Streams) *urfave.Command {
 					"FILE is what a command with --order wrote, and needs no network. The signature is added to FILE. Take it to other workstations until it has enough.\n\n" +
 					"The signatures of a restore order (`tumbler cluster backup restore --order`) are written to FILE" + ceremony.SignedSuffix + ". Copy this file next to the order\nfile that `tumbler cluster backup restore` wrote.\n\n" +
 					"Examples:\n   tumbler tke order sign\n   tumbler tke order sign 5f0c6f1be2a84d0c9f3a\n   tumbler tke order sign rotate.order --keynum 2 --yes",
-				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag(), units.DestroyMasterKeyFlag(),
+				Flags: slices.Concat([]urfave.Flag{command.YesFlag("sign it"), ceremony.FingerprintsFlag(), units.DestroyMasterKeyFlag(), sitetakeover.OthersAreOffFlag(),
 					command.BoolFlag("detach", "after the last signature, do not wait until the cluster has carried out the proposal")}, ceremony.PurposeFlags(),
 					signing.SignFlags()),
 				Action: ceremony.Action(s, sign),
@@ -131,6 +132,11 @@ func showAndSign(c *ceremony.Ceremony, r *signrequest.SigningRequest, name strin
 			return false, err
 		}
 	}
+	if r.IsTakeover() {
+		if err := sitetakeover.ConfirmOthersAreOff(c, r.Order); err != nil {
+			return false, err
+		}
+	}
 	if err := c.Confirm("%s", r.Question(practice)); err != nil {
 		return false, err
 	}
@@ -152,6 +158,9 @@ func submit(ctx context.Context, c *ceremony.Ceremony) error {
 	}
 	if err := r.CheckComplete(path); err != nil {
 		return err
+	}
+	if r.IsTakeover() {
+		return sitetakeover.Submit(ctx, c, r)
 	}
 	if r.IsRestore() && len(r.Later) == 0 {
 		return errors.New("a restore order is not submitted: copy the signed file next to the order file that `tumbler cluster backup restore` wrote, and that command continues")

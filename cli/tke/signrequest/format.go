@@ -75,7 +75,7 @@ func showOrder(w io.Writer, o *order.Order, list *order.Administrators) {
 	}
 	showEffect(w, o, list)
 	command.PrintFields(w, "Signed by", fmt.Sprintf("administrators of the list %v", o.Administrators))
-	if o.Kind == order.Restore {
+	if o.Kind == order.Restore && o.Takeover == nil {
 		command.PrintLine(w, "  Crypto units of the original cluster, which the new one does not have:")
 	} else {
 		command.PrintLine(w, "  Crypto units of the instance:")
@@ -122,14 +122,15 @@ func showSubject(w io.Writer, o *order.Order, list *order.Administrators) {
 	if !s.Backup.IsZero() {
 		command.PrintFields(w, "Backup", s.Backup)
 	}
-	if ShowRestorePoint(w, o.RestorePoint); o.Kind == order.Restore && o.RestorePoint == nil {
+	if ShowRestorePoint(w, o.RestorePoint); o.Kind == order.Restore && o.RestorePoint == nil && o.Takeover == nil {
 		command.PrintFields(w, "Increments", "none")
 	}
+	showTakeover(w, o.Takeover)
 	if s.Incarnation != 0 {
 		command.PrintFields(w, "New incarnation", s.Incarnation)
 	}
 	if len(s.Units) > 0 {
-		command.PrintLine(w, "  %s", unitsHeading(o.Kind))
+		command.PrintLine(w, "  %s", unitsHeading(o))
 		showUnits(w, s.Units)
 	}
 	for _, b := range s.Blobs {
@@ -316,6 +317,9 @@ func CommandFor(o *order.Order) string {
 		order.Standing:             "tke standing-order create",
 		order.EndStanding:          "tke standing-order end",
 	}[o.Kind]
+	if o.Takeover != nil {
+		name = "cluster takeover"
+	}
 	if o.Parts > 0 {
 		name = "tke cryptounit-mk-load"
 	}
@@ -342,8 +346,11 @@ func describeRetirement(r order.RetiredKeyPolicy) string {
 	return r.String() + ": GREP11 blobs that are not rewrapped are lost"
 }
 
-func unitsHeading(k order.Kind) string {
-	switch k { //nolint:exhaustive // the other kinds have no crypto units of their own
+func unitsHeading(o *order.Order) string {
+	if o.Takeover != nil {
+		return "Crypto units that take over; all others stop for good:"
+	}
+	switch o.Kind { //nolint:exhaustive // the other kinds have no crypto units of their own
 	case order.Recover:
 		return "Crypto units that get the master key:"
 	case order.Enroll:
@@ -367,6 +374,8 @@ func DescribeSuite(suite string) string {
 // Question returns the question that an administrator must answer before signing the request.
 func (r *SigningRequest) Question(practice bool) string {
 	switch {
+	case r.IsTakeover():
+		return "Do you want to sign it? Changes that have not reached the site are lost, and no other node may run again."
 	case r.IsRestore() && practice:
 		return "Do you want to sign it for practice? The original cluster stays in use."
 	case r.IsRestore():

@@ -161,7 +161,7 @@ func (r *SigningRequest) ShowOrders(w io.Writer) {
 		command.PrintLine(w, "%d ORDERS, WHICH ARE SIGNED TOGETHER AND CARRIED OUT ONE AFTER THE OTHER", len(r.Later)+1)
 	}
 	for n, s := range r.Steps() {
-		if command.PrintLine(w, "ORDER %d: %s", s.Number, DescribeKind(s.Kind)); n == 0 {
+		if command.PrintLine(w, "ORDER %d: %s", s.Number, describeOrder(s.Order)); n == 0 {
 			showOrder(w, s.Order, r.Administrators)
 		} else {
 			showEffect(w, s.Order, r.Administrators)

@@ -97,9 +97,11 @@ func (r *SigningRequest) IsOrder() bool {
 	return len(r.Approvals) == 0 && r.Revocation == nil && r.Intake == nil
 }
 
-// IsRestore reports whether the request is for a restore order, which is not submitted to a
-// cluster.
-func (r *SigningRequest) IsRestore() bool { return r.IsOrder() && r.Order.Kind == order.Restore }
+// IsRestore reports whether the request is for the restore of a backup, which is not submitted to
+// a cluster.
+func (r *SigningRequest) IsRestore() bool {
+return r.IsOrder() && r.Order.Kind == order.Restore && !r.IsTakeover()
+}
 
 // Step returns the step that the approvals approve.
 func (r *SigningRequest) Step() order.Step { return r.Approvals[0].Approval.Step }

@@ -44,6 +44,8 @@ func checkChain(steps []Step) error {
 	for n, s := range steps {
 		isUnitChange := s.Kind == order.Enroll || s.Kind == order.Unenroll || s.Kind == order.Recover
 		switch {
+		case s.Takeover != nil:
+			return errors.New("has a takeover, which no cluster carries out")
 		case s.IsDerived():
 			return errors.New("has an order that takes no signatures")
 		case len(steps) > 1 && !isUnitChange && (s.Kind != order.Restore || n > 0) && (s.Kind != order.Standing || n < len(steps)-1):

@@ -1,0 +1,194 @@
+package operations
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"tumbler/api/client"
+	"tumbler/tests/fixtures/level"
+	"tumbler/tests/harness"
+)
+
+// newTwoSites returns a cluster with the nodes 1, 2 and 4 at site a, and 3 and 5 at site b. Nodes 4
+// and 5 are recovery nodes.
+func newTwoSites(t *testing.T) *harness.Cluster {
+	t.Helper()
+	return harness.NewCluster(t, 3, 2, func(c *harness.Cluster) {
+		for i, site := range "aabab" {
+			name := fmt.Sprintf("node-%d/node.yaml", i+1)
+			c.ReplaceFile(name, fmt.Sprintf("%s\nsite: %c\n", c.ReadFile(name), site))
+		}
+	})
+}
+
+func takeOver(flags ...string) []string {
+	return append(strings.Fields("cluster takeover --site b --others-are-off --yes"), flags...)
+}
+
+// startWithoutMajority starts nodes that cannot become ready.
+func startWithoutMajority(c *harness.Cluster, numbers ...uint32) {
+	for _, n := range numbers {
+		c.StartWithoutWaiting(n)
+		c.WaitFor("the node to answer", func() (bool, string) { return c.Node(n).Healthy("/healthz"), "it does not" })
+	}
+}
+
+func TestASiteTakesOverFromItsNewestNodeInARotation(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newTwoSites(t)
+	c.MustRun("cluster", "sites", "set", "--second-site", "required")
+	keys := c.MustCreateKeys(3)
+	c.MustRun("kms", "key", "create", "--name", "leaked", "--alias", "leaked")
+	c.StartRotation("--hold", "--policy", "online")
+	c.WaitRotationState(client.StateRewrapped)
+	require.NoError(t, os.CopyFS(c.Path("other-workstation"), os.DirFS(c.WorkstationDir())))
+	c.Stop(3)
+	require.NoError(t, keys.Add("only-on-node-5"))
+	c.MustRun("kms", "key", "disable", "leaked", "--yes")
+	c.Kill(1, 2, 4)
+
+	mustNotTake(t, c, "node 3 of the site does not answer", takeOver()...)
+	startWithoutMajority(c, 3)
+	mustNotTake(t, c, "give --others-are-off", "cluster", "takeover", "--site", "b", "--yes")
+	file := c.Path("takeover.order")
+	c.MustRun(takeOver("--order", file, "--keynum", "Alice")...)
+	mustNotTake(t, c, "1 of 2 signatures", "tke", "order", "submit", file)
+	sign := []string{"tke", "order", "sign", file, "--keynum", "Bob", "--yes"}
+	mustNotTake(t, c, "give --others-are-off", sign...)
+	require.Contains(t, c.MustRun(append(sign, "--others-are-off")...), "let one site take over")
+	require.Contains(t, c.MustRun("tke", "order", "submit", file), "from node 5")
+	require.Contains(t, c.MustRun("tke", "order", "submit", file), "incarnation 2")
+
+	keys.MustUnwrapAll()
+	mustNotTake(t, c, "KEY_ACTION_INVALID_STATE_ERR", "kms", "key", "wrap", "leaked", "--random", "--plaintext-out", c.Path("data.key"))
+	require.Contains(t, c.MustRun("tke", "auto-mk-rotate", "--yes", "--files", c.Path("other-workstation")), "site b has taken over")
+	keys.MustUnwrapAll()
+	require.Equal(t, 2, strings.Count(c.MustRun("tke", "retired-key", "list", "--output", "json"), `"pattern"`), "the committed key, and the replaced one")
+	status, err := c.Admin(3).Status(t.Context())
+	require.NoError(t, err)
+	require.Contains(t, strings.Join(status.Warnings, "\n"), filepath.Join(c.Node(5).DataDir(), "before-takeover-2"))
+	require.Contains(t, c.MustRun("audit", "search", "--action", "takeover.apply"), "site b")
+	c.MustRun("audit", "verify", filepath.Join(c.Node(3).DataDir(), "audit"), "--identity", status.Node.Fingerprint)
+	c.MustRun("cluster", "backup", "save", "--data-dir", filepath.Join(c.Node(5).DataDir(), "before-takeover-2"), c.Path("kept.tumbler"))
+}
+
+func TestASiteThatWasCutOffStopsAfterATakeoverAndIsRescued(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newTwoSites(t)
+	keys, abandoned := c.MustCreateKeys(2), c.Path("abandoned.order")
+	mustNotTake(t, c, "needs no takeover", takeOver()...)
+	c.Kill(1, 2, 4)
+	c.MustRun(takeOver("--order", abandoned, "--keynum", "Alice,Bob")...)
+	c.Start(1, 2, 4)
+	c.WaitReady()
+	mustNotTake(t, c, "its cluster works", "tke", "order", "submit", abandoned)
+	c.MustHaveEqualDigests()
+
+	c.Stop(3, 5)
+	meanwhile := c.MustCreateKeys(2)
+	c.Kill(2)
+	c.Pause(1, 4)
+	startWithoutMajority(c, 3, 5)
+	mustNotTake(t, c, "has gone on since the order was made", "tke", "order", "submit", abandoned)
+	c.MustRun(takeOver()...)
+	keys.MustUnwrapAll()
+
+	c.Stop(3, 5)
+	c.Start(3, 5)
+	c.MayEnd(1, 4)
+	c.Resume(1, 4)
+	c.StartWithoutWaiting(2)
+	for _, n := range []uint32{1, 2, 4} {
+		c.MustExitWithMessage(n, "another site has taken over")
+	}
+	c.Stop(3, 5) // now only its own disk can stop an old node
+	c.StartWithoutWaiting(1)
+	c.MustExitWithMessage(1, "tumbler cluster backup take-keys")
+	c.Start(3, 5)
+
+	c.MustRun("cluster", "backup", "save", "--config", c.Node(1).Path("node.yaml"), c.Path("old.tumbler"))
+	c.MustRun(takeKeysFrom(c.Path("old.tumbler"), "--yes")...)
+	c.ReplaceNode(1)
+	c.JoinWithoutWaiting(1)
+	c.WaitForSuccess("tke", "enroll", "--yes")
+	c.MustRun("tke", "auto-recover")
+	c.WaitReady()
+	meanwhile.MustUnwrapAll()
+}
+
+func TestATakeoverAfterACutoverSurvivesACrashAtEachStep(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newTwoSites(t)
+	keys := c.MustCreateKeys(3)
+	c.StartRotation("--hold")
+	c.WaitRotationState(client.StateRewrapped)
+	c.Stop(3) // its unit stays behind
+	c.MustRun("tke", "rotation", "activate", "--yes", "--detach")
+	c.WaitRotation(5, "the cutover", func(s client.RotationStatus) bool { return s.State == client.StateActivating })
+	c.Kill(1, 2, 4)
+	startWithoutMajority(c, 3)
+
+	// Each node dies at one of its points after the other.
+	leave := strings.Fields("after-takeover-file after-takeover-unit-copy after-takeover-move after-takeover-move after-takeover-file")
+	points := map[uint32][]string{
+		3: slices.Concat(leave, strings.Fields("after-takeover-file after-join-plan after-takeover-removal")),
+		5: slices.Concat(leave, strings.Fields("takeover-restore after-takeover-log after-takeover-file after-takeover-removal "+
+			"after-takeover-move after-takeover-join-plan after-takeover-file after-takeover-removal")),
+	}
+	arm := func(n uint32) {
+		if c.MayEnd(n); len(points[n]) > 0 {
+			c.ReplaceFile(fmt.Sprintf("node-%d/points/%s", n, points[n][0]), "kill 1")
+		}
+	}
+	restartUntil := func(what string, holds func() bool) {
+		c.WaitFor(what, func() (bool, string) {
+			for n := range points {
+				if !c.Node(n).Running() {
+					require.False(t, c.Node(n).ExitState().Exited(), c.Node(n).LogTail(5))
+					points[n] = points[n][1:]
+					arm(n)
+					c.StartWithoutWaiting(n)
+				}
+			}
+			return holds(), fmt.Sprint("left: ", points)
+		})
+	}
+	arm(3)
+	arm(5)
+	mustNotTake(t, c, "The takeover is not finished", takeOver()...)
+	restartUntil("node 3 to leave", func() bool { return len(points[3]) == 3 && c.Node(3).Healthy("/healthz") })
+	mustNotTake(t, c, "Continuing with order", "cluster", "takeover", "--site", "b")
+	restartUntil("the new cluster", func() bool { return len(points[3])+len(points[5]) == 0 && c.Ready(3) && c.Ready(5) })
+	keys.MustUnwrapAll()
+	c.WaitForOutput(`"reconciled": true`, "cluster", "status", "--output", "json")
+	c.MustRun("cluster", "digest")
+}
+
+func TestATakeoverIsRepeatedWithoutANodeThatFails(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newTwoSites(t)
+	keys := c.MustCreateKeys(2)
+	c.MustHaveEqualDigests()
+	c.Kill(1, 2, 4)
+	c.ReplaceFile("node-5/points/after-takeover-file", "kill 1")
+	mustNotTake(t, c, "The takeover is not finished", takeOver()...)
+	c.WaitFor("node 3 to wait", func() (bool, string) {
+		s, err := c.Admin(3).TakeoverStatus(t.Context())
+		return strings.Contains(s.Progress, "waiting for node 5"), fmt.Sprint(s.Progress, err)
+	})
+	mustNotTake(t, c, "node 5 of the site does not answer", takeOver()...)
+	require.Contains(t, c.MustRun(takeOver("--without", "5")...), "5: changes that only they have confirmed are LOST")
+	keys.MustUnwrapAll()
+	c.StartWithoutWaiting(5)
+	c.MustExitWithMessage(5, "before-takeover-2")
+}
