@@ -31,7 +31,7 @@ func (n *Node) newAdminBackend() admin.Backend {
 		AuditLogs:   auditLogs{n},
 
 		TakeoverStatus: n.takeover.status,
-		TakeOver: n.takeover.accept,
+		TakeOver:       n.takeover.accept,
 
 		Now:      n.clock.Now,
 		Audit:    n.audit,

@@ -42,8 +42,8 @@ const (
 	callEnforce           = "enforce-revocations"
 	callSearchAudit       = "audit-search"
 	callTakeKeys          = "take-keys"
-	callTakeoverShare = "takeover-share"
-	callTakeoverNotice = "takeover-notice"
+	callTakeoverShare     = "takeover-share"
+	callTakeoverNotice    = "takeover-notice"
 )
 
 // handleCalls registers the handlers of all calls. This node calls itself in the same way as

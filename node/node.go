@@ -90,7 +90,7 @@ type Node struct {
 	setAside     *setAsideKeys
 	cleaner      *cleaner
 	intake       *keyIntake
-	takeover siteTakeover
+	takeover     siteTakeover
 
 	requestMetrics *requestMetrics
 	damaged        damagedBlobs

@@ -167,7 +167,7 @@ type Backend struct {
 
 	// TakeoverStatus and TakeOver let the site of this node take over. They may be nil.
 	TakeoverStatus func() (client.TakeoverStatus, error)
-	TakeOver func(client.TakeoverRequest) error
+	TakeOver       func(client.TakeoverRequest) error
 
 	// PlanJoin makes a new node try to join until the cluster admits it. It may be nil.
 	PlanJoin func(client.JoinPlan) error

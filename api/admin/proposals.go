@@ -106,8 +106,8 @@ func (s *Server) signedChanges(ctx context.Context, _ request) (client.SignedCha
 		records, err := v.OrdersOfKinds(order.Enroll, order.Unenroll, order.ChangeAdministrators, order.Restore)
 		for _, r := range records {
 			if r.Kind != order.Restore.String() || isTakeover(r.Order) {
-			out.Orders = append(out.Orders, r.Order)
-}
+				out.Orders = append(out.Orders, r.Order)
+			}
 		}
 		return err
 	})

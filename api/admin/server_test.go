@@ -102,7 +102,7 @@ func TestAuditorsAreReadOnly(t *testing.T) {
 				t.Errorf("%s: %s %s answers %d %+v", role, call.Method, call.Path, status, refusal)
 			}
 			if changes := call.Method != "GET" && call.Path != "/cluster/digest" && call.Path != "/certificates/revocations" || cmp.Or(call.Successor, call.Path) == "/cluster/backup" ||
-				call.Path == "/cluster/rescue" || call.Path == "/cluster/log" || call.Path == "/cluster/exposed" || call.Path == "/cluster/profile"; changes != (call.Role == Operator) {
+				call.Path == "/cluster/rescue" || call.Path == "/cluster/takeover" || call.Path == "/cluster/log" || call.Path == "/cluster/exposed" || call.Path == "/cluster/profile"; changes != (call.Role == Operator) {
 				t.Errorf("%s %s is for every %s", call.Method, call.Path, call.Role)
 			}
 		}

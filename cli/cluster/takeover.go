@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"math"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -23,12 +24,12 @@ func takeoverCommand(s command.Streams) *urfave.Command {
 			"Examples:\n   tumbler cluster takeover --site b\n" +
 			"   tumbler cluster takeover --site b --others-are-off --yes\n" +
 			"   tumbler cluster takeover --site b --order takeover.order",
-		Flags: ceremony.OrderFlags(
+		Flags: slices.DeleteFunc(ceremony.OrderFlags(
 			command.StringFlag("site", "`NAME` of the site that has survived"),
 			command.StringFlag("without", "leave out these nodes of the site (`NUMS`, separated by commas), and lose the changes that only they have"),
 			command.StringFlag("incarnation", "`NUMBER` of the new cluster's incarnation; by default the lowest one that is free on this workstation"),
 			sitetakeover.OthersAreOffFlag(), ceremony.FingerprintsFlag(), command.YesFlag("sign it"),
-		),
+		), func(f urfave.Flag) bool { return f.Names()[0] == "proposal-life" }), // a proposal needs a leader
 		Action: ceremony.Action(s, takeOver),
 	}
 }

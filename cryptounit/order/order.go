@@ -260,7 +260,7 @@ type wireOrder struct {
 	RestorePoint wireRestorePoint `asn1:"optional,tag:1"`
 	After        []byte           `asn1:"optional,omitempty,tag:2"`
 	Since        int64            `asn1:"optional,tag:3"` // Unix time in seconds
-	Takeover wireTakeover `asn1:"optional,tag:4"`
+	Takeover     wireTakeover     `asn1:"optional,tag:4"`
 }
 
 // Encode returns the DER of the order. It returns the error of Check if the order is invalid.

@@ -35,8 +35,12 @@ type wireTakeover struct {
 }
 
 func (o *Order) checkTakeover() error {
-	isUnreadable := func(text string) bool { return len(text) > maxAddressSize || text != "" && label.CheckText(text) != nil }
-	isForeign := func(u UnitRef) bool { return !slices.Contains(o.Units, u) || slices.Contains(o.Takeover.Without, u.Number) }
+	isUnreadable := func(text string) bool {
+		return len(text) > maxAddressSize || text != "" && label.CheckText(text) != nil
+	}
+	isForeign := func(u UnitRef) bool {
+		return !slices.Contains(o.Units, u) || slices.Contains(o.Takeover.Without, u.Number)
+	}
 	switch t := o.Takeover; {
 	case t == nil:
 	case o.Kind != Restore || o.RestorePoint != nil || o.CurrentPattern.IsZero():

@@ -1,4 +1,4 @@
-package operations
+package operations_test
 
 import (
 	"fmt"
@@ -51,7 +51,7 @@ func TestASiteTakesOverFromItsNewestNodeInARotation(t *testing.T) {
 	require.NoError(t, os.CopyFS(c.Path("other-workstation"), os.DirFS(c.WorkstationDir())))
 	c.Stop(3)
 	require.NoError(t, keys.Add("only-on-node-5"))
-	c.MustRun("kms", "key", "disable", "leaked", "--yes")
+	c.MustRun("kms", "key", "disable", "leaked")
 	c.Kill(1, 2, 4)
 
 	mustNotTake(t, c, "node 3 of the site does not answer", takeOver()...)
@@ -70,12 +70,12 @@ func TestASiteTakesOverFromItsNewestNodeInARotation(t *testing.T) {
 	mustNotTake(t, c, "KEY_ACTION_INVALID_STATE_ERR", "kms", "key", "wrap", "leaked", "--random", "--plaintext-out", c.Path("data.key"))
 	require.Contains(t, c.MustRun("tke", "auto-mk-rotate", "--yes", "--files", c.Path("other-workstation")), "site b has taken over")
 	keys.MustUnwrapAll()
-	require.Equal(t, 2, strings.Count(c.MustRun("tke", "retired-key", "list", "--output", "json"), `"pattern"`), "the committed key, and the replaced one")
+	require.Equal(t, 2, strings.Count(c.MustRun("tke", "retired-key", "list", "--output", "json"), `"since"`), "the committed key, and the replaced one")
 	status, err := c.Admin(3).Status(t.Context())
 	require.NoError(t, err)
 	require.Contains(t, strings.Join(status.Warnings, "\n"), filepath.Join(c.Node(5).DataDir(), "before-takeover-2"))
-	require.Contains(t, c.MustRun("audit", "search", "--action", "takeover.apply"), "site b")
-	c.MustRun("audit", "verify", filepath.Join(c.Node(3).DataDir(), "audit"), "--identity", status.Node.Fingerprint)
+	require.Contains(t, c.MustRun("audit", "show", "--cluster", "--action", "takeover.apply"), "takeover.apply")
+	c.MustRun("audit", "verify", filepath.Join(c.Node(3).DataDir(), "audit"), "--open", "--fingerprint", status.Node.Fingerprint)
 	c.MustRun("cluster", "backup", "save", "--data-dir", filepath.Join(c.Node(5).DataDir(), "before-takeover-2"), c.Path("kept.tumbler"))
 }
 
@@ -132,7 +132,8 @@ func TestATakeoverAfterACutoverSurvivesACrashAtEachStep(t *testing.T) {
 	c.StartRotation("--hold")
 	c.WaitRotationState(client.StateRewrapped)
 	c.Stop(3) // its unit stays behind
-	c.MustRun("tke", "rotation", "activate", "--yes", "--detach")
+	c.MustRun("tke", "rotation", "activate", "--keynum", "1", "--order", c.Path("activate.order"))
+	c.MustRun("tke", "order", "submit", c.Path("activate.order"))
 	c.WaitRotation(5, "the cutover", func(s client.RotationStatus) bool { return s.State == client.StateActivating })
 	c.Kill(1, 2, 4)
 	startWithoutMajority(c, 3)
@@ -178,6 +179,8 @@ func TestATakeoverIsRepeatedWithoutANodeThatFails(t *testing.T) {
 	t.Parallel()
 	c := newTwoSites(t)
 	keys := c.MustCreateKeys(2)
+	c.MustRun("pki", "client", "--dir", c.Path("pki"), "--name", "dave")
+	c.MustRun("pki", "revoke", "dave", "--dir", c.Path("pki"), "--yes")
 	c.MustHaveEqualDigests()
 	c.Kill(1, 2, 4)
 	c.ReplaceFile("node-5/points/after-takeover-file", "kill 1")
@@ -186,6 +189,7 @@ func TestATakeoverIsRepeatedWithoutANodeThatFails(t *testing.T) {
 		s, err := c.Admin(3).TakeoverStatus(t.Context())
 		return strings.Contains(s.Progress, "waiting for node 5"), fmt.Sprint(s.Progress, err)
 	})
+	mustNotTake(t, c, "Either it is revoked", takeOver("--cert", c.Path("pki/client-dave.pem"), "--key", c.Path("pki/client-dave.key"))...)
 	mustNotTake(t, c, "node 5 of the site does not answer", takeOver()...)
 	require.Contains(t, c.MustRun(takeOver("--without", "5")...), "5: changes that only they have confirmed are LOST")
 	keys.MustUnwrapAll()

@@ -30,7 +30,7 @@ func TestEveryFieldOfAnOrderIsShown(t *testing.T) {
 		Administrators: order.Digest{6}, Policy: order.Restricted, Commit: order.Automatic, Activate: order.Automatic, RetiredKey: order.Keep,
 		NotAfter: time.Unix(1_900_000_000, 0).UTC(), Retired: []masterkey.Pattern{masterkey.PatternOf([]byte("retired"))},
 		RestorePoint: &order.RestorePoint{Increments: 1, Last: order.Digest{7}, Time: time.Unix(1, 0), KnownUntil: time.Unix(2, 0), UndoneCount: 1, Undone: []string{"a purge"}},
-		Takeover: &order.Takeover{Site: "b", Index: 7, Addresses: []string{"b1:8444"}, Without: []uint32{5}, Missed: [][]byte{{1}}},
+		Takeover:     &order.Takeover{Site: "b", Index: 7, Addresses: []string{"b1:8444"}, Without: []uint32{5}, Missed: [][]byte{{1}}},
 	}
 	words := func(o order.Order) string {
 		var b strings.Builder

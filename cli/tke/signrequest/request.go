@@ -100,7 +100,7 @@ func (r *SigningRequest) IsOrder() bool {
 // IsRestore reports whether the request is for the restore of a backup, which is not submitted to
 // a cluster.
 func (r *SigningRequest) IsRestore() bool {
-return r.IsOrder() && r.Order.Kind == order.Restore && !r.IsTakeover()
+	return r.IsOrder() && r.Order.Kind == order.Restore && !r.IsTakeover()
 }
 
 // Step returns the step that the approvals approve.
