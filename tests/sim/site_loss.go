@@ -60,26 +60,23 @@ func (c *testCluster) tryTakeover(n *node) error {
 	return errors.Join(c.managedKeys.checkRecords(rescued), c.checkTakenKeys(view, unit, rescued.Index()))
 }
 
-// restoreUnit lets the administrators sign a takeover, and restores a copy of the node's unit.
+// restoreUnit lets the administrators sign a takeover, which a copy of the node's unit applies.
 func (n *node) restoreUnit(rescued *fsm.View) (*cryptounit.Unit, fsm.Restoration, error) {
 	c, r := n.cluster, fsm.Restoration{At: n.cluster.fsmTime(), Backup: n.cluster.fsmTime()}
-	config := cryptounit.Config{DirFS: newUnitDir(), Number: n.number, Role: n.role, Sealer: cryptounittest.PlainSealer{}, Now: c.clock}
-	unit, err := cryptounit.Restore(config, bytes.Clone(n.unitDir.durable[unitFile]), func(s cryptounit.Status) (_ order.SignedOrder, err error) {
-		o := c.draftOrder(rescued, order.Restore)
-		o.Number = max(o.Number, s.LastOrder+1)
-		o.Subject = order.Subject{
-			Backup: order.Digest{1}, Incarnation: s.Incarnation + 1, Units: []order.UnitRef{{Number: s.Number, Role: s.Role, Identity: s.Identity}},
-		}
-		signed := c.admins.SignOrder(o)
-		r.Order = cryptounittest.Encode(&signed)
-		r.Administrators, err = s.Administrators.Encode()
-		return signed, err
-	})
+	dir := cryptounittest.Dir{unitFile: bytes.Clone(n.unitDir.durable[unitFile])}
+	unit, err := cryptounit.Open(cryptounit.Config{DirFS: dir, Number: n.number, Role: n.role, Sealer: cryptounittest.PlainSealer{}, Now: c.clock})
 	if err != nil {
 		return nil, r, err
 	}
+	s, o := unit.Status(), c.draftOrder(rescued, order.Restore)
+	o.Number = max(o.Number, s.LastOrder+1)
+	o.Subject = order.Subject{Incarnation: s.Incarnation + 1, Units: []order.UnitRef{{Number: s.Number, Role: s.Role, Identity: s.Identity}}}
+	o.Takeover = &order.Takeover{Site: n.site, Index: rescued.Index(), Addresses: make([]string, len(o.Units))}
+	signed := c.admins.SignOrder(o)
+	r.Order, r.Administrators = cryptounittest.Encode(&signed), rescued.Cluster().Administrators
+	rejection := unit.TakeOver(signed)
 	report, err := unit.Report()
-	if err != nil {
+	if err := errors.Join(rejection, err); err != nil {
 		return nil, r, errors.Join(err, unit.Close())
 	}
 	r.Report, r.Retired = cryptounittest.Encode(&report), unit.Status().Retired
