@@ -43,6 +43,9 @@ type Config struct {
 	Role string `yaml:"role"`
 	// Location is [region].[zone].[nn].[nn]. Default local.zone-1.01.NN, with the number.
 	Location string `yaml:"location"`
+	// Site names the nodes that can be lost together with this one, such as a data center. Default:
+	// none.
+	Site string `yaml:"site,omitempty"`
 	// DataDir is the directory for the crypto unit's file, the Raft log, the replicated state and
 	// the audit log. Each node needs its own. Required.
 	DataDir string `yaml:"data_dir"`
