@@ -14,7 +14,7 @@ func TestWithoutTheSecondSiteNoRetryIsAcknowledged(t *testing.T) {
 	key := c.mustCreate(kms.NewKey{Name: "old"}).ID
 	rotate := func() error { return c.service.Rotate(t.Context(), as(c.manager, "once"), key, nil, nil) }
 	c.beforeNextCommand(func() { c.cluster.LoseLink(func() { c.must(rotate()) }) })
-	wantError(t, rotate(), kms.ErrSecondSite) // the first attempt overtakes it
+	wantError(t, rotate(), kms.ErrOutcomeUnknown) // the first attempt overtakes it
 	wantError(t, rotate(), kms.ErrSecondSite)
 	wantError(t, rotate(), kms.ErrUnavailable)
 	c.cluster.RegainLink()

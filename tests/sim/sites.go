@@ -112,7 +112,7 @@ func (c *testCluster) awaitSecondSite(index uint64) error {
 	}
 	switch s := c.reference.Sites(); {
 	case s.Policy.SecondSite != fsm.SecondSiteRequired || !isOfClient(c.entryAt(index).command):
-	case index > c.confirmed() && index < s.Down.Index:
+	case index > s.Down.Confirmed.Index && index < s.Down.Index:
 		return errNoAnswer
 	case index > c.sites.requiredFrom:
 		c.sites.promised = max(c.sites.promised, index)
