@@ -123,6 +123,7 @@ func TestDevCluster(t *testing.T) {
 	d.run(0, "KMIP:      localhost:", "! tumbler dev up --kmip | grep Starting && tumbler dev status")
 	d.run(0, "The client shop can use", setUpKMIP)
 	d.run(1, "has another cluster, with 1+1 nodes", "tumbler dev up --nodes 3+2")
+	d.run(1, "has another cluster, with 0 sites", "tumbler dev up --sites 2")
 	d.run(1, "is not empty", "tumbler dev up --dir .")
 	d.run(2, "there is no node \"3\"", "tumbler dev stop 3")
 	d.run(0, "drwx------", "ls -ld kept") // it has keys and passwords
@@ -167,6 +168,8 @@ func TestWrongUseOfDev(t *testing.T) {
 		{"dev --nodes 0+1", "has no operational node", command.ExitUsage},
 		{"dev --nodes 50+50", "is more than 99 nodes", command.ExitUsage},
 		{"dev --nodes 3", "is not the number of operational and of recovery nodes, such as 3+2", command.ExitUsage},
+		{"dev --sites 4", "is not a number from 2 to 3", command.ExitUsage},
+		{"dev --sites 2 --nodes 1+1", "--nodes", command.ExitUsage},
 		{"dev --base-port 0", "the base port 0 is not a number from 1 to 65482", command.ExitUsage},
 		{"dev --base-port abc", "the base port abc is not a number from 1 to 65482", command.ExitUsage},
 		{"dev --dir file", "file is not a directory", command.ExitFailed},

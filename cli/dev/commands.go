@@ -35,13 +35,16 @@ func Command(s command.Streams) *urfave.Command {
 	dir := command.StringFlag("dir", "`DIRECTORY` of the cluster [$"+envDir+"]; "+command.DefaultDevDir+" is the default")
 	createFlags := []urfave.Flag{
 		command.StringFlag("nodes", "how many operational and recovery nodes a new cluster has: `K+R`, 3+2 by default. R can be 0 only with --uninitialized"),
+		command.StringFlag("sites", "spread the 3+2 nodes of a new cluster over this `NUMBER` of sites, 2 or 3. Their names are a, b and c"),
 		command.StringFlag("base-port", fmt.Sprintf("node N of a new cluster has its API at `PORT` + 10 N, and its other ports are at most 4 higher; %d is the default [$%s]", devcluster.DefaultBasePort, envBasePort)),
 		command.BoolFlag("uninitialized", "leave a new cluster without administrators and master key, to install them yourself"),
 		command.BoolFlag("kmip", "let operational nodes serve KMIP from now on, at their API port + 4; running ones are restarted"),
 	}
 	ofNodes := func(name, usage, result string, do func(context.Context, ...*devcluster.Node) error) *urfave.Command {
 		return &urfave.Command{
-			Name: name, Usage: usage, ArgsUsage: "NODE-NUMBER...", Description: "Example:\n   tumbler dev " + name + " 2",
+			Name: name, Usage: usage, ArgsUsage: "NODE-NUMBER...",
+			Description: "In a cluster with sites (`tumbler dev up --sites`), the name of a site means all its nodes.\n\n" +
+				"Examples:\n   tumbler dev " + name + " 2\n   tumbler dev " + name + " a",
 			Flags: slices.Concat([]urfave.Flag{dir}, command.OutputFlags()),
 			Action: command.Action(s, func(ctx context.Context, i *command.Invocation) error {
 				c, err := open(i)
@@ -58,11 +61,7 @@ func Command(s command.Streams) *urfave.Command {
 				if err := do(ctx, nodes...); err != nil {
 					return err
 				}
-				numbers := make([]uint32, len(nodes))
-				for n := range nodes {
-					numbers[n] = nodes[n].Number
-				}
-				return i.PrintOK(describe(c), result+": "+command.JoinNumbers(numbers))
+				return i.PrintOK(describe(c), result+": "+joinNumbers(nodes))
 			}),
 		}
 	}
@@ -79,7 +78,7 @@ func Command(s command.Streams) *urfave.Command {
 			{
 				Name:        "up",
 				Usage:       "Start the cluster in the background, and create it if there is none",
-				Description: "Examples:\n   tumbler dev up\n   tumbler dev up --kmip\n   tumbler dev up --nodes 1+1 --dir /tmp/small --base-port 9433",
+				Description: "Examples:\n   tumbler dev up\n   tumbler dev up --kmip\n   tumbler dev up --sites 3\n   tumbler dev up --nodes 1+1 --dir /tmp/small --base-port 9433",
 				Flags:       slices.Concat([]urfave.Flag{dir}, createFlags, command.OutputFlags()),
 				Action:      command.Action(s, up),
 			},
@@ -127,23 +126,14 @@ func open(i *command.Invocation) (*devcluster.Cluster, error) {
 	return c, err
 }
 
-// findNodes returns the nodes that the arguments name.
-func findNodes(i *command.Invocation, c *devcluster.Cluster) (nodes []*devcluster.Node, err error) {
-	for _, arg := range i.Args {
-		number, err := strconv.Atoi(arg)
-		if err != nil || number < 1 || number > len(c.Nodes) {
-			return nil, i.UsageErrorf("there is no node %s: give numbers from 1 to %d", strconv.Quote(arg), len(c.Nodes))
-		}
-		nodes = append(nodes, c.Nodes[number-1])
-	}
-	return nodes, nil
-}
-
 // readOptions reads the flags of up and run. dir is "" for a cluster that is deleted at the end.
 func readOptions(i *command.Invocation, dir string) (o devcluster.Options, err error) {
 	o = devcluster.Options{Operational: 3, Recovery: 2, BasePort: devcluster.DefaultBasePort, Uninitialized: i.Bool("uninitialized"), KMIP: i.Bool("kmip"),
 		Progress: func(step string) { i.Infof("%s", step) }}
 	if o.Program, err = os.Executable(); err != nil {
+		return o, err
+	}
+	if o.Sites, err = readSites(i); err != nil {
 		return o, err
 	}
 	if text := i.String("nodes", ""); text != "" {
@@ -178,6 +168,10 @@ func readOptions(i *command.Invocation, dir string) (o devcluster.Options, err e
 	}
 	if err != nil {
 		return o, err
+	}
+	if o.Sites != 0 && o.Sites != len(c.Sites()) {
+		return o, fmt.Errorf("%s has another cluster, with %s: name another directory with --dir, or delete that cluster with `tumbler dev down --delete --dir %s`",
+			dir, command.Plural(len(c.Sites()), "site"), label.ShellQuote(dir))
 	}
 	operational, recovery := count(c)
 	basePort := c.Nodes[0].Port - 10
@@ -317,6 +311,7 @@ func status(_ context.Context, i *command.Invocation) error {
 		}
 		command.PrintLine(w, "")
 		info.printKMIP(w)
+		printSites(w, c)
 		command.PrintLine(w, "Web pages: %s\n%s\n\nTo use the cluster:  . %s", info.WebPages, signInHelp("the API key in "+info.Env, info.CA), label.ShellQuote(info.Env))
 	})
 }
@@ -366,6 +361,7 @@ type clusterInfo struct {
 type nodeInfo struct {
 	Number  uint32 `json:"number"`
 	Role    string `json:"role"`
+	Site    string `json:"site,omitempty"`
 	Address string `json:"address"`
 	GREP11  string `json:"grep11"`
 	KMIP    string `json:"kmip,omitempty"`
@@ -377,7 +373,7 @@ type nodeInfo struct {
 func describe(c *devcluster.Cluster) clusterInfo {
 	info := clusterInfo{Directory: c.Dir, Env: c.EnvFile(), Instance: c.Instance, APIKey: c.APIKey, CA: c.ClientConfig().CAFile}
 	for _, n := range c.Nodes {
-		node := nodeInfo{Number: n.Number, Role: n.Role, Address: n.Address(), GREP11: n.GREP11Address(), KMIP: n.ServedKMIPAddress(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
+		node := nodeInfo{Number: n.Number, Role: n.Role, Site: n.Site, Address: n.Address(), GREP11: n.GREP11Address(), KMIP: n.ServedKMIPAddress(), Health: n.HealthAddress(), Process: n.PID(), State: "stopped"}
 		switch {
 		case node.Process == 0:
 		case n.Healthy("/readyz"):
@@ -426,6 +422,7 @@ Web pages: %s
 API:       https://%s
 GREP11:    %s`, operational, recovery, info.Directory, info.WebPages, info.Nodes[0].Address, info.Nodes[0].GREP11)
 		info.printKMIP(w)
+		printSites(w, c)
 		command.PrintLine(w, `API key:   %s
 Instance:  %s
 CA:        %s
@@ -436,9 +433,11 @@ To try it, copy these lines to a shell:
 
   . %s`, info.APIKey, info.Instance, info.CA, signInHelp("the API key", "this CA"), label.ShellQuote(info.Env))
 		if c.Password == "" {
-			command.PrintLine(w, `  tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 3 --name Alice --name Bob --name Carol
-
-%s`, end)
+			command.PrintLine(w, `  tumbler tke auto-init --signature-threshold 2 --revocation-threshold 2 --administrators 3 --name Alice --name Bob --name Carol`)
+			if len(c.Sites()) == 2 {
+				command.PrintLine(w, "  tumbler cluster sites set --second-site required")
+			}
+			command.PrintLine(w, "\n%s", end)
 			return
 		}
 		if c.New {
@@ -454,8 +453,9 @@ Or without tumbler, in the same shell:
 
   TOKEN=$(curl -s --cacert "$TUMBLER_CA" https://%s/identity/token -d grant_type=urn:ibm:params:oauth:grant-type:apikey \
     -d apikey=$TUMBLER_API_KEY | sed 's/.*"access_token":"\([^"]*\)".*/\1/')
-  curl -s --cacert "$TUMBLER_CA" https://%s/api/v2/keys -H "authorization: Bearer $TOKEN" -H "bluemix-instance: $TUMBLER_INSTANCE"
-
-%s`, info.Nodes[0].Address, info.Nodes[0].Address, end)
+  curl -s --cacert "$TUMBLER_CA" https://%s/api/v2/keys -H "authorization: Bearer $TOKEN" -H "bluemix-instance: $TUMBLER_INSTANCE"`,
+			info.Nodes[0].Address, info.Nodes[0].Address)
+		printSiteDrill(w, c)
+		command.PrintLine(w, "\n%s", end)
 	})
 }

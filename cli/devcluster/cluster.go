@@ -51,11 +51,12 @@ type Cluster struct {
 	Background bool   `json:"-"` // nodes keep running when the process that started them ends
 }
 
-// Options say how Up starts a cluster. The first four fields matter only if Up creates the cluster.
+// Options say how Up starts a cluster. The first five fields matter only if Up creates the cluster.
 type Options struct {
 	Operational, Recovery int  // number of nodes of each role. Operational nodes have the first numbers, from 1
 	BasePort              int  // node N has its API at BasePort + 10 N
 	Uninitialized         bool // create no administrators and no master key
+	Sites                 int  // 0, or spread 3+2 nodes over 2 or 3 sites with the names a, b and c
 
 	KMIP       bool              // operational nodes serve KMIP from now on. Running ones are restarted for that
 	Program    string            // path of tumbler
@@ -133,16 +134,20 @@ func Up(ctx context.Context, dir string, o Options) (*Cluster, error) {
 // setUp starts and initializes a new cluster.
 func (c *Cluster) setUp(ctx context.Context, o Options) error {
 	c.Program, c.Background, c.Foreground = o.Program, o.Background, !o.Background
+	sites, err := o.sites()
+	if err != nil {
+		return err
+	}
 	for number := 1; number <= o.Operational+o.Recovery; number++ {
-		n := &Node{Role: "operational", Host: "localhost", Port: o.BasePort + 10*number}
+		n := &Node{Role: "operational", Host: "localhost", Port: o.BasePort + 10*number, Site: sites[number-1]}
 		if number > o.Operational {
 			n.Role = "recovery"
 		}
-		if err := c.AddNode(n, "log: {format: text}"); err != nil {
+		if err := c.AddNode(n, "log: {format: text}"+n.siteSettings()); err != nil {
 			return err
 		}
 	}
-	err := c.save() // save it already here, so that Open finds the nodes if this process is killed
+	err = c.save() // save it already here, so that Open finds the nodes if this process is killed
 	if err == nil {
 		err = c.applyKMIP(o)
 	}
@@ -154,6 +159,9 @@ func (c *Cluster) setUp(ctx context.Context, o Options) error {
 	}
 	if err == nil && !o.Uninitialized {
 		err = o.step(ctx, "Installing administrators and a master key....", func(ctx context.Context) error { return c.Initialize(ctx, "Alice", "Bob", "Carol") })
+	}
+	if err == nil && o.Sites != 0 {
+		err = o.step(ctx, "Setting the site policy....", c.setSitePolicy)
 	}
 	if err != nil {
 		return err
@@ -307,6 +315,9 @@ func (c *Cluster) AddNode(n *Node, settings string) error {
 	listen := fmt.Sprintf("api: %d, cluster: %d, health: %d", n.Port, n.Port+1, n.Port+3)
 	if n.Host != "localhost" {
 		listen += ", host: 0.0.0.0, advertise: " + n.Host
+	}
+	if n.Site != "" {
+		settings = fmt.Sprintf("site: %q\n%s", n.Site, settings)
 	}
 	configuration := fmt.Sprintf(`instance: %s
 number: %d

@@ -28,6 +28,8 @@ type Node struct {
 	Host   string `json:"host"` // at which clients and other nodes reach the node
 	Port   int    `json:"port"` // port of the API. Other nodes use Port+1, GREP11 Port+2, health checks Port+3, KMIP Port+4
 
+	Site string `json:"site,omitempty"` // AddNode writes it to the configuration, unless it is ""
+
 	Dir     string          `json:"-"` // has the configuration, the data and the log of the node
 	Prepare func(*exec.Cmd) `json:"-"` // if it is not nil, it changes the command before each start of the node
 	HTTP    *http.Client    `json:"-"` // client for health checks
