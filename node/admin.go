@@ -104,7 +104,7 @@ func (n adminBackend) Status() client.NodeStatus {
 		Ready: reason == "", NotReady: reason, Joining: n.joiner.progress() != "", Stale: n.isStale(),
 		AppliedIndex: n.store.AppliedIndex(), Reconciled: n.reconciled.Load(),
 		Disk: n.disk.status(), Clock: n.peers.clockOf(n.config.Number), DroppedLines: n.log.DroppedLines(), ErasesKeys: new(ErasesKeys()),
-		Fingerprint: n.unit.Status().Identity.String(), Instance: n.config.Instance,
+		Fingerprint: n.unit.Status().Identity.String(), Instance: n.config.Instance, Site: n.config.Site,
 	}
 }
 

@@ -59,6 +59,7 @@ type NodeStatus struct {
 
 	Fingerprint string `json:"fingerprint,omitempty"` // identity of its crypto unit, in hex
 	Instance    string `json:"instance,omitempty"`    // for which it is configured
+	Site        string `json:"site,omitempty"`        // in its configuration
 }
 
 // ReasonNoLeader is how NodeStatus.NotReady begins if the node only waits for other members to

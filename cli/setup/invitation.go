@@ -62,6 +62,8 @@ type member struct {
 	Role   string `json:"role"`
 	Host   string `json:"host"`
 	Port   int    `json:"port"` // of the API. The port for other nodes is the next one, that of GREP11 is 2 higher, and the health port 3
+
+	Site string `json:"site,omitzero"`
 }
 
 // defaultPort is the API port of every node, unless the operator gives one.
@@ -172,7 +174,7 @@ instance: %q
 number: %d
 role: %q
 data_dir: %q
-
+%s
 listen:
   host: %q
   advertise: %q
@@ -193,7 +195,7 @@ sealing:
 
 log:
   format: text
-`, v.Instance, v.Node.Number, v.Node.Role, at.Data, listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health, kmip,
+`, v.Instance, v.Node.Number, v.Node.Role, at.Data, v.Node.siteSettings(), listen, v.Node.Host, v.Node.Port, v.Node.Port+1, v.Node.Port+client.GREP11PortOffset, v.Node.Port+3, health, kmip,
 		pki.CAFile, certFile, keyFile, sealing.section())
 	if v.Node.Role == node.RoleRecovery {
 		text = fmt.Appendf(text, `

@@ -22,12 +22,16 @@ func FuzzInvitation(f *testing.F) {
 		f.Fatal(err)
 	}
 	for _, v := range []invitation{{Join: &plans[0]}, {Join: &plans[1]}, {Restore: &restorePlan{Incarnation: 2}}} {
-		v.Format, v.Instance, v.Node = invitationFormat, "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", member{1, node.RoleRecovery, "a", 8443}
+		v.Format, v.Instance, v.Node = invitationFormat, "0c2f8a5e-9f1b-4c7e-8f53-2f1f0a6f6f10", member{1, node.RoleRecovery, "a", 8443, ""}
 		seed, err := v.encode()
 		if _, wrong := decodeInvitation(seed); err != nil || wrong != nil {
 			f.Fatal(err, wrong)
 		}
+		if bytes.Contains(seed, []byte("site")) {
+			f.Errorf("earlier releases cannot read an invitation with that field:\n%s", seed)
+		}
 		f.Add(seed)
+		f.Add(bytes.Replace(seed, []byte(`"host"`), []byte(`"site": "no", "host"`), 1))
 		f.Add(bytes.Replace(seed, []byte(`"a"`), []byte(`"a\"\nnumber: 2"`), 1))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
@@ -36,7 +40,7 @@ func FuzzInvitation(f *testing.F) {
 			return
 		}
 		config, err := node.ParseConfig(v.configuration(usualPlaces, sealingChoice{}))
-		if got := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API}); err != nil || got != v.Node {
+		if got := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API, config.Site}); err != nil || got != v.Node {
 			t.Errorf("the configuration is for %v, and the invitation for %v: %v", got, v.Node, err)
 		}
 		encoded, _ := v.encode()

@@ -35,8 +35,9 @@ func inviteCommand(s command.Streams) *urfave.Command {
 			"(HOST:PORT) if you do not want 8443. In a firewall, open that port for programs and people, the next one (8444) for the other nodes, " +
 			"and the one after it (8445) for programs that use GREP11 or PKCS #11.\n\n" +
 			"The first call creates the directory of a new cluster, with a CA, your certificate and the first API key. Later calls add a node to the " +
-			"running cluster, or replace one. A host that was invited before gets its number again.\n\n" +
-			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   tumbler setup invite --number 2 node-2b",
+			"running cluster, or replace one. A host that was invited before gets its number again.\n\n" + siteHelp +
+			"Examples:\n   tumbler setup invite node-1 node-2 --recovery node-3\n   tumbler setup invite --number 2 node-2b\n" +
+			"   tumbler setup invite n1=east n2=west n3=north --recovery n4=east,n5=west",
 		Flags: slices.Concat([]urfave.Flag{
 			command.ListFlag("recovery", "`HOST` of a recovery node, which generates master keys and makes backups; repeat the flag for more"),
 			command.StringFlag("number", "`NUMBER` of the one node that you invite, to replace a node on another host"),
@@ -103,7 +104,7 @@ func invitedNodes(i *command.Invocation) (nodes []member, err error) {
 		if n >= len(i.Args) {
 			role = node.RoleRecovery
 		}
-		m, err := parseMember(text, role)
+		m, err := parseNewMember(text, role)
 		if err != nil {
 			return nil, i.UsageErrorf("%v", err)
 		}
@@ -134,6 +135,9 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 	}
 	if len(nodes) < 2 || nodes[0].Role != node.RoleOperational {
 		return i.UsageErrorf("a new cluster needs at least two nodes, and at least one that is not a recovery node")
+	}
+	if err := checkAllOrNoSites(nodes); err != nil {
+		return i.UsageErrorf("%v", err)
 	}
 	for _, name := range []string{apiKeyFile, envFile, "node-1.pem"} {
 		if exists(d.file(name)) {
@@ -177,7 +181,7 @@ func inviteToNewCluster(i *command.Invocation, d *directory, nodes []member, exp
 		next = append([]string{"Let your CA also sign " + request + ", and save the", "certificate as " + operator.Files(d.path).Cert + "."}, next...)
 	}
 	next = append(next, "Keep a copy of "+d.path+" in a safe place, and never put it on a node.")
-	return d.writeInvitations(i, toJoin(nodes, plans), next...)
+	return d.writeInvitations(i, toJoin(nodes, plans), layoutOf(nodes, nil).advice(), next...)
 }
 
 // userName returns the name of the user if a certificate can have it, and otherwise admin.
@@ -289,6 +293,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 	if err := cmp.Or(d.checkApartFromLive(nodes), d.assignNumbers(nodes, list.Members)); err != nil {
 		return err
 	}
+	d.keepSites(nodes, list.Members)
 	var peers []string
 	for _, m := range list.Members {
 		if m.Voter {
@@ -308,7 +313,7 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 		next = append(next[:2], "    tumbler tke enroll", "    tumbler tke auto-recover")
 	}
 	next = append(next, d.oldSettings(ctx, admin, nodes)...)
-	return d.writeInvitations(i, toJoin(nodes, plans), next...)
+	return d.writeInvitations(i, toJoin(nodes, plans), layoutOf(nodes, list.Members).advice(), next...)
 }
 
 // toJoin returns an invitation for each node, with the node and its plan.
@@ -342,7 +347,7 @@ func (d *directory) saveInvitations(invitations []invitation) (*pki.CA, error) {
 }
 
 // writeInvitations saves invitations, and prints what to do.
-func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, next ...string) error {
+func (d *directory) writeInvitations(i *command.Invocation, invitations []invitation, sites siteAdvice, next ...string) error {
 	ca, err := d.saveInvitations(invitations)
 	if err != nil {
 		return err
@@ -359,11 +364,11 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 			all[n].Expires = v.Join.Expires
 		}
 	}
-	return i.PrintResult(map[string]any{"instance": d.Instance, "env": d.file(envFile), "invitations": all}, func(w io.Writer) {
+	return i.PrintResult(sites.addTo(map[string]any{"instance": d.Instance, "env": d.file(envFile), "invitations": all}), func(w io.Writer) {
 		command.PrintLine(w, "OK")
 		t := command.NewTable("NODE", "ROLE", "HOST", "INVITATION")
 		for _, v := range all {
-			t.AddRow(v.Number, v.Role, v.Host, filepath.Base(v.File))
+			t.AddRow(v.Number, v.Role, strings.TrimSuffix(v.Host+"="+v.Site, "="), filepath.Base(v.File))
 		}
 		t.Print(w)
 		command.PrintLine(w, "The invitations are in %s. They are secret: delete them there afterwards.", d.path)
@@ -377,7 +382,7 @@ func (d *directory) writeInvitations(i *command.Invocation, invitations []invita
 		if ca == nil {
 			command.PrintLine(w, "Each of these writes a request for your CA, and says how to continue.")
 		}
-		for _, line := range next {
+		for _, line := range slices.Concat(next, sites.lines()) {
 			command.PrintLine(w, "%s", line)
 		}
 	})

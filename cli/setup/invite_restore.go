@@ -36,6 +36,7 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 	if err := cmp.Or(d.checkApartFromLive(nodes), d.numberForRestore(i, nodes)); err != nil {
 		return err
 	}
+	d.keepSites(nodes, nil)
 	plan := &restorePlan{Practice: i.Bool("practice"), Others: nodes[1:]}
 	if plan.Incarnation, err = d.nextIncarnation(); err != nil {
 		return err
@@ -51,7 +52,7 @@ func inviteForRestore(ctx context.Context, i *command.Invocation, d *directory, 
 		d.Nodes = nil // they are lost
 		next[0] = "The last one says how to restore the backup. The others show their fingerprints."
 	}
-	return d.writeInvitations(i, append(invitations, invitation{Node: nodes[0], Restore: plan}), next...)
+	return d.writeInvitations(i, append(invitations, invitation{Node: nodes[0], Restore: plan}), layoutOf(nodes, nil).advice(), next...)
 }
 
 // numberForRestore moves the node that gets the backup to the front: the first recovery node, if

@@ -173,10 +173,14 @@ func (m machine) configFor(v invitation) (node.Config, error) {
 	if err != nil {
 		return config, err
 	}
-	if has := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API}); config.Instance != v.Instance || has != v.Node {
+	if has := (member{config.Number, config.Role, config.Listen.Advertise, config.Listen.API, v.Node.Site}); config.Instance != v.Instance || has != v.Node {
 		return config, fmt.Errorf("this machine is set up as %s node %d at %s of instance %s, but the invitation is for %s node %d at %s of instance %s, and nothing was changed. "+
 			"Check that this is the right machine. To use it as a new node, stop the old one, and move the files in %s and %s away",
 			has.Role, has.Number, has.apiAddress(), config.Instance, v.Node.Role, v.Node.Number, v.Node.apiAddress(), v.Instance, m.Config, config.DataDir)
+	}
+	if v.Node.hasSite() && config.Site != v.Node.Site {
+		return config, fmt.Errorf("the invitation is for site %s, but %s does not name that site, and nothing was changed. If the machine is there, write `site: %[1]q` into the file",
+			v.Node.Site, m.file(configFile))
 	}
 	return config, nil
 }

@@ -100,6 +100,8 @@ func (n *nodeChange) checkNewNode(status client.Status, m member) error {
 		problem = "belongs to another cluster"
 	case s.Role != m.Role:
 		problem = fmt.Sprintf("has the role %s, not %s", s.Role, m.Role)
+	case m.hasSite() && s.Site != m.Site:
+		problem = fmt.Sprintf("is not at site %s: write `site: %[1]q` into its node.yaml, and restart it", m.Site)
 	case n.New == n.Old:
 		problem = "still has its crypto unit: `tumbler cluster status` says what it lacks"
 	case isTaken && other != n.New && (other != n.Old || isRunning):
@@ -136,6 +138,7 @@ func (n *nodeChange) invite(ctx context.Context, m member) error {
 		if err := cmp.Or(d.checkApartFromLive(nodes), d.assignNumbers(nodes, others)); err != nil {
 			return err
 		}
+		d.keepSites(nodes, n.members)
 		m = nodes[0]
 		plan, err := n.joinPlan(ctx, m)
 		if err != nil {
@@ -147,6 +150,8 @@ func (n *nodeChange) invite(ctx context.Context, m member) error {
 		file = d.invitationFile(m)
 		steps = []string{fmt.Sprintf("The invitation of the new node %d is %s. It is secret: delete it afterwards.", m.Number, label.ShellQuote(file)),
 			"Move it to " + m.Host + ", and run there:", "    sudo tumbler setup " + filepath.Base(file)}
+		staying := slices.DeleteFunc(others, func(o client.Member) bool { return o.Number == n.Old.Number })
+		steps = append(steps, layoutOf(nodes, staying).advice().lines()...)
 	}
 	show := func(w io.Writer) {
 		for _, line := range steps {

@@ -41,12 +41,12 @@ func NodeCommands(s command.Streams) []*urfave.Command {
 	return []*urfave.Command{{
 		Name: "replace", Usage: "Replace a node, lost or not, by a new one (on a workstation)", ArgsUsage: "NODE",
 		Description: "NODE is a number or a host. The new node gets the number of a lost one. A node that still runs stays until the new one has the master keys, under a new number. " +
-			newNode + signing + "Examples:\n   tumbler node replace node-3\n   tumbler node replace 2 --with node-2b",
-		Flags:  flags(command.StringFlag("with", "`HOST` or HOST:PORT of the new node. Default: that of the old one")),
+			newNode + signing + siteHelp + "Examples:\n   tumbler node replace node-3\n   tumbler node replace 2 --with node-2b",
+		Flags:  flags(command.StringFlag("with", "`HOST` or HOST:PORT of the new node, with =SITE if it has a site. Default: that of the old one")),
 		Action: nodeAction(s, (*nodeChange).replace),
 	}, {
 		Name: "add", Usage: "Add a node to the cluster (on a workstation)", ArgsUsage: "HOST",
-		Description: newNode + signing + "Examples:\n   tumbler node add node-4\n   tumbler node add --recovery node-5",
+		Description: newNode + signing + siteHelp + "Examples:\n   tumbler node add node-4\n   tumbler node add --recovery node-5",
 		Flags:       flags(command.BoolFlag("recovery", "add a recovery node, which generates master keys and makes backups")),
 		Action:      nodeAction(s, (*nodeChange).add),
 	}, {
@@ -146,7 +146,7 @@ func (n *nodeChange) add(ctx context.Context) error {
 	if n.Bool("recovery") {
 		role = node.RoleRecovery
 	}
-	m, err := parseMember(n.Args[0], role)
+	m, err := parseNewMember(n.Args[0], role)
 	if err != nil {
 		return n.UsageErrorf("%v", err)
 	}
@@ -160,7 +160,7 @@ func (n *nodeChange) replace(ctx context.Context) error {
 	}
 	m := old
 	if n.Has("with") {
-		if m, err = parseMember(n.String("with", ""), old.Role); err != nil {
+		if m, err = parseNewMember(n.String("with", ""), old.Role); err != nil {
 			return n.UsageErrorf("%v", err)
 		}
 	}

@@ -222,6 +222,7 @@ func updateAddresses(ctx context.Context, i *command.Invocation) error {
 			d.add(m)
 		}
 	}
+	d.keepSites(nil, members)
 	if err := d.save(); err != nil {
 		return err
 	}
