@@ -72,7 +72,7 @@ func (k *KMS) bearerToken(ctx context.Context, rejected string) (string, error) 
 	form, err := k.tokenForm()
 	if err == nil {
 		err = k.transport.call(ctx, request{method: http.MethodPost, path: tokenPath, body: []byte(form.Encode()), decodeError: decodeTokenError, effect: readOnly,
-			header: http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}}, &answer)
+			quick: true, header: http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}}, &answer)
 	}
 	if err == nil && answer.AccessToken == "" {
 		err = errors.New("the answer has no token: check that the address is a node's API address")

@@ -25,6 +25,8 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+
+	"tumbler/internal/nearest"
 )
 
 // AdminPrefix is the path of the administration interface on a node's API port.
@@ -62,7 +64,10 @@ func (c *Client) Addresses() []string { return slices.Clone(c.transport.addresse
 // At returns a client that uses one address only. It shares the connections of c, and need not be
 // closed.
 func (c *Client) At(address string) *Client {
-	return &Client{&transport{http: c.transport.http, addresses: []string{address}, timeout: c.transport.timeout}}
+	t := *c.transport
+	t.addresses = []string{address}
+	t.nodes = nearest.New(t.addresses, nearest.ConnectUnlessProxied)
+	return &Client{&t}
 }
 
 // Close closes idle connections.

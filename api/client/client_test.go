@@ -57,7 +57,7 @@ func TestDeadAddressIsSkipped(t *testing.T) {
 			t.Fatalf("got %+v, %v", got, err)
 		}
 	}
-	if c.transport.lastGood.Load() != 1 {
+	if c.transport.nodes.Order(t.Context())[0] != 1 {
 		t.Error("the address that answered was not remembered")
 	}
 }
@@ -183,7 +183,7 @@ func TestNextNodeIsTriedIfNothingWasDone(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer k.Close()
-		if got, err := k.Create(t.Context(), CreateKeyRequest{Name: "orders"}); err != nil || got.ID != "k1" || k.transport.lastGood.Load() != 1 {
+		if got, err := k.Create(t.Context(), CreateKeyRequest{Name: "orders"}); err != nil || got.ID != "k1" || k.transport.nodes.Order(t.Context())[0] != 1 {
 			t.Errorf("%s: got %+v, %v", reason, got, err)
 		}
 	}

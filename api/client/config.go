@@ -25,9 +25,10 @@ const DialTimeout = 3 * time.Second
 // Config has the addresses of the nodes and the certificates.
 type Config struct {
 	// Addresses has at least one API address, as host:port or https://host:port. A call tries one
-	// after the other, beginning with the one that answered last. It comes back to nodes that
-	// connect slowly or have no leader only after it has tried the others. Calls about one node
-	// (Bootstrap, Join, Leave, StatusOfFirstAddress, Log) use the first address only.
+	// after the other: near nodes first, and among those the one that answered last. It comes back
+	// to nodes that connect slowly or have no leader only after it has tried the others. Calls
+	// about one node (Bootstrap, Join, Leave, StatusOfFirstAddress, Log) use the first address
+	// only.
 	Addresses []string
 
 	CAFile   string // PEM file of the CA that signed the nodes' certificates

@@ -157,12 +157,12 @@ func (o ListOptions) query() url.Values {
 // Get returns a key, with its payload if it is a standard key. A deleted key is found only by its
 // id, and has no payload.
 func (k *KMS) Get(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias)}, nil)
+	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias), quick: true}, nil)
 }
 
 // Metadata returns a key without its payload.
 func (k *KMS) Metadata(ctx context.Context, idOrAlias string) (Key, error) {
-	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias, "metadata")}, nil)
+	return k.callForKey(ctx, request{method: http.MethodGet, path: keyPath(idOrAlias, "metadata"), quick: true}, nil)
 }
 
 // Delete puts a key into state 5 (destroyed). Restore can undo this until the key is purged. A key
@@ -202,7 +202,7 @@ func (k *KMS) RestoreEncrypted(ctx context.Context, idOrAlias string, payload []
 // data).
 func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "wrap"), effect: idempotent},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "wrap"), effect: idempotent, quick: true},
 		keyAction{Plaintext: plaintext, AAD: aad}, &answer)
 	return answer, err
 }
@@ -211,7 +211,7 @@ func (k *KMS) Wrap(ctx context.Context, idOrAlias string, plaintext []byte, aad 
 // result also has a new ciphertext, made with that version.
 func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "unwrap"), effect: readOnly},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "unwrap"), effect: readOnly, quick: true},
 		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
 	return answer, err
 }
@@ -220,7 +220,7 @@ func (k *KMS) Unwrap(ctx context.Context, idOrAlias, ciphertext string, aad ...s
 // does not leave the crypto unit.
 func (k *KMS) Rewrap(ctx context.Context, idOrAlias, ciphertext string, aad ...string) (WrapResult, error) {
 	var answer WrapResult
-	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "rewrap"), effect: idempotent},
+	err := k.call(ctx, request{method: http.MethodPost, path: keyPath(idOrAlias, "actions", "rewrap"), effect: idempotent, quick: true},
 		keyAction{Ciphertext: ciphertext, AAD: aad}, &answer)
 	return answer, err
 }

@@ -3,22 +3,18 @@ package client
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
-	"tumbler/certificate"
+	"tumbler/internal/nearest"
 	"tumbler/internal/outbound"
 	"tumbler/internal/retry"
 )
@@ -46,6 +42,7 @@ type request struct {
 	header      http.Header
 	body        []byte
 	effect      effect
+	quick       bool          // a sound node answers within milliseconds, however many keys it has
 	firstOnly   bool          // use the first address only
 	impatient   bool          // give up at once if the node connects slowly, or has no leader. tryAddresses sets it
 	timeout     time.Duration // for one attempt; 0: transport.timeout; noTimeout: no limit
@@ -59,7 +56,7 @@ type transport struct {
 	http      *http.Client
 	addresses []string      // host:port
 	timeout   time.Duration // for one attempt at one address
-	lastGood  atomic.Int32  // index of the address that answered last
+	nodes     *nearest.Nodes
 }
 
 func newTransport(c Config) (*transport, error) {
@@ -75,7 +72,8 @@ func newTransport(c Config) (*transport, error) {
 	if timeout == 0 {
 		timeout = DefaultTimeout
 	}
-	return &transport{addresses: addresses, timeout: timeout, http: outbound.NewClient(outbound.Config{
+	nodes := nearest.New(addresses, nearest.ConnectUnlessProxied)
+	return &transport{addresses: addresses, nodes: nodes, timeout: timeout, http: outbound.NewClient(outbound.Config{
 		TLS: config, Proxy: outbound.ProxyFirst(DialTimeout), AnyAddress: true,
 		DialTimeout: DialTimeout, HandshakeTimeout: DialTimeout, IdleTimeout: time.Minute, MaxIdlePerHost: 64,
 	})}, nil
@@ -93,14 +91,17 @@ const (
 // is nil.
 func (t *transport) call(ctx context.Context, r request, result any) error {
 	for try := 1; ; try++ {
-		var body []byte
-		address, err := t.tryAddresses(ctx, r, func(address string, r request) (sent bool, err error) {
-			body, sent, err = t.callAddress(ctx, address, r)
-			return sent, err
+		var got reply
+		err := t.tryAddresses(ctx, r, func(node int, r request) (sent bool, err error) {
+			got, err = t.callNode(ctx, node, r)
+			return got.sent, err
 		})
+		if err == nil && r.answerHeader != nil {
+			*r.answerHeader = got.header
+		}
 		if err == nil && result != nil {
-			if err := json.Unmarshal(body, result); err != nil {
-				return fmt.Errorf("decoding the answer of %s to %s %s: %w: use the same release of Tumbler here and on the node", address, r.method, r.path,
+			if err := json.Unmarshal(got.body, result); err != nil {
+				return fmt.Errorf("decoding the answer of %s to %s %s: %w: use the same release of Tumbler here and on the node", got.address, r.method, r.path,
 					err)
 			}
 		}
@@ -116,8 +117,10 @@ func (t *transport) call(ctx context.Context, r request, result any) error {
 // stream sends a request that changes nothing, and returns the first answer that is a success. The
 // caller must read and close the body.
 func (t *transport) stream(ctx context.Context, r request) (answer *http.Response, err error) {
-	_, err = t.tryAddresses(ctx, r, func(address string, r request) (sent bool, err error) {
-		answer, sent, err = t.send(ctx, address, r)
+	err = t.tryAddresses(ctx, r, func(node int, r request) (sent bool, err error) {
+		if answer, sent, err = t.send(ctx, t.addresses[node], r); err == nil {
+			t.nodes.Answered(node)
+		}
 		return sent, err
 	})
 	return answer, err
@@ -135,22 +138,25 @@ func isBusy(err error) bool {
 
 // tryAddresses calls attempt with one address after the other. It stops when an attempt succeeds,
 // when the other nodes would give the same answer, or when another attempt could make the change a
-// second time. It returns the address that succeeded. attempt also returns whether the node may
-// have received the request.
+// second time. attempt gets the index of the address, and also returns whether the node may have
+// received the request.
 //
 // If there are several addresses, the first attempt at each is impatient. So a node that is frozen
 // or cut off neither delays the call, nor answers it from an old state while another node knows
 // better. Such nodes get a second attempt at the end.
-func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(address string, r request) (sent bool, err error)) (string, error) {
+func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(node int, r request) (sent bool, err error)) error {
 	var attempts []Attempt
 	var leaderless, slow []int
-	order := t.addressOrder(r.firstOnly)
+	order := []int{0}
+	if !r.firstOnly {
+		order = t.nodes.Order(ctx)
+	}
 	first := len(order)
 	for n := 0; n < len(order); n++ {
 		i := order[n]
 		address := t.addresses[i]
 		r.impatient = first > 1 && n < first
-		sent, err := attempt(address, r)
+		sent, err := attempt(i, r)
 		switch {
 		case errors.Is(err, errLeaderless):
 			leaderless = append(leaderless, i)
@@ -161,31 +167,32 @@ func (t *transport) tryAddresses(ctx context.Context, r request, attempt func(ad
 			order = slices.Concat(order, leaderless, slow)
 		}
 		if errors.Is(err, errLeaderless) || errors.Is(err, errSlow) {
+			t.nodes.Failed(i)
 			continue
 		}
 		if err == nil {
-			t.lastGood.Store(int32(i))
-			return address, nil
+			return nil
 		}
 		if ctx.Err() != nil && !isResponseError(err) {
 			if sent && r.effect == nonIdempotent {
-				return "", fmt.Errorf("%w (%w)", ErrOutcomeUnknown, context.Cause(ctx))
+				return fmt.Errorf("%w (%w)", ErrOutcomeUnknown, context.Cause(ctx))
 			}
-			return "", fmt.Errorf("%s %s at %s: %w", r.method, r.path, address, context.Cause(ctx))
+			return fmt.Errorf("%s %s at %s: %w", r.method, r.path, address, context.Cause(ctx))
 		}
 		if sent && r.effect == nonIdempotent && (!isResponseError(err) || HasReason(err, reasonOutcomeUnknown)) {
-			t.lastGood.Store(int32((i + 1) % len(t.addresses))) // if the caller repeats the request, it begins at the next address
-			return "", fmt.Errorf("%w (%s %s at %s: %w)", ErrOutcomeUnknown, r.method, r.path, address, err)
+			t.nodes.Leave(i) // the caller may repeat the request
+			return fmt.Errorf("%w (%s %s at %s: %w)", ErrOutcomeUnknown, r.method, r.path, address, err)
 		}
 		if isResponseError(err) && !shouldTryNext(err, r.effect) {
-			return "", err
+			return err
 		}
+		t.nodes.Failed(i)
 		attempts = append(attempts, Attempt{address, err})
 	}
 	if err := finalError(attempts); r.firstOnly && len(t.addresses) > 1 && !isResponseError(err) {
-		return "", fmt.Errorf("%w. The request is for one particular node, so it went to the first address only", err)
+		return fmt.Errorf("%w. The request is for one particular node, so it went to the first address only", err)
 	}
-	return "", finalError(attempts)
+	return finalError(attempts)
 }
 
 // HeaderRequireLeader asks a node to answer with status 421 and do nothing, unless it is up to date
@@ -224,23 +231,39 @@ func limitDial(ctx context.Context) (_ context.Context, gaveUp func() bool) {
 	}
 }
 
-// addressOrder returns the indexes of the addresses in the order in which to try them. The address
-// that answered last comes first.
-func (t *transport) addressOrder(firstOnly bool) []int {
-	if firstOnly {
-		return []int{0}
-	}
-	start := int(t.lastGood.Load())
-	order := make([]int, len(t.addresses))
-	for i := range order {
-		order[i] = (start + i) % len(t.addresses)
-	}
-	return order
+// reply is the result of one attempt.
+type reply struct {
+	address string
+	sent    bool // the node may have received the request
+	header  http.Header
+	body    []byte
 }
 
-// callAddress sends one request to one address and reads the answer. sent is true if the node may
-// have received the request.
-func (t *transport) callAddress(ctx context.Context, address string, r request) (body []byte, sent bool, err error) {
+// callNode is callAddress for the node with an index. If that node stops answering and the request
+// is safe to repeat, the reply can come from another node.
+func (t *transport) callNode(ctx context.Context, first int, r request) (reply, error) {
+	kind := nearest.Long
+	if r.effect == nonIdempotent || r.firstOnly {
+		kind = nearest.Once
+	} else if r.quick {
+		kind = nearest.Quick
+	}
+	answer := nearest.Hedge(ctx, t.nodes, first, kind, nearest.Call[reply]{
+		Send: func(ctx context.Context, node int) (reply, error) {
+			attempt := r
+			attempt.impatient = r.impatient || node != first
+			return t.callAddress(ctx, t.addresses[node], attempt)
+		},
+		IsFinal: func(err error) bool { return !shouldTryNext(err, r.effect) },
+	})
+	if answer.Node != first {
+		t.close() // a change that is sent on another dead connection would have an unknown outcome
+	}
+	return answer.Value, answer.Err
+}
+
+// callAddress sends one request to one address and reads the answer.
+func (t *transport) callAddress(ctx context.Context, address string, r request) (reply, error) {
 	timeout := r.timeout
 	if timeout == 0 {
 		timeout = t.timeout
@@ -252,14 +275,11 @@ func (t *transport) callAddress(ctx context.Context, address string, r request) 
 	}
 	answer, sent, err := t.send(ctx, address, r)
 	if err != nil {
-		return nil, sent, err
+		return reply{sent: sent}, err
 	}
 	defer func() { _ = answer.Body.Close() }()
-	if r.answerHeader != nil {
-		*r.answerHeader = answer.Header
-	}
-	body, err = readBody(answer)
-	return body, true, err
+	body, err := readBody(answer)
+	return reply{address, true, answer.Header, body}, err
 }
 
 // send sends one request to one address. An answer that is not a success is an error.
@@ -320,115 +340,4 @@ func readBody(answer *http.Response) ([]byte, error) {
 		return nil, fmt.Errorf("the answer is longer than %d bytes", maxResponseSize)
 	}
 	return body, nil
-}
-
-// responseError is an error that a node has sent as its answer. All other errors are about the
-// connection.
-type responseError interface {
-	// responseStatus returns the HTTP status. didNothing is true if the answer says that the node
-	// has changed nothing.
-	responseStatus() (status int, didNothing bool)
-}
-
-func (e *Error) responseStatus() (int, bool) {
-	return e.Status, e.Code == CodeNotReady || e.Code == CodeNoLeader
-}
-
-func (e *KMSError) responseStatus() (int, bool) {
-	return e.Status, e.Status == http.StatusServiceUnavailable && !HasReason(e, reasonOutcomeUnknown)
-}
-
-func isResponseError(err error) bool {
-	var a responseError
-	return errors.As(err, &a)
-}
-
-// shouldTryNext reports whether another node may succeed after one has answered with err, and
-// trying it cannot make a change twice.
-func shouldTryNext(err error, e effect) bool {
-	var a responseError
-	if !errors.As(err, &a) {
-		return true
-	}
-	status, didNothing := a.responseStatus()
-	if status == http.StatusTooManyRequests || HasReason(err, ReasonRecoveryUnit) {
-		return true // nothing was done
-	}
-	if status != http.StatusServiceUnavailable && status != http.StatusBadGateway && status != http.StatusGatewayTimeout {
-		return false
-	}
-	return e != nonIdempotent || didNothing
-}
-
-// ReasonRecoveryUnit is the reason code in the answers of recovery nodes, which do not serve the
-// key interface.
-const ReasonRecoveryUnit = "RECOVERY_UNIT_ERR"
-
-// reasonOutcomeUnknown is the reason code in the answer of a node that may or may not have made the
-// change.
-const reasonOutcomeUnknown = "OUTCOME_UNKNOWN_ERR"
-
-// finalError chooses the error to return when all attempts have failed. It prefers the last answer
-// of a node that serves the interface. If there is none, it returns an UnreachableError with the
-// nodes that did not answer. If all nodes are recovery nodes that do not serve the key interface,
-// it returns the first answer.
-func finalError(attempts []Attempt) error {
-	var unreachable []Attempt
-	for _, a := range slices.Backward(attempts) {
-		switch {
-		case !isResponseError(a.Err):
-			unreachable = append(unreachable, a)
-		case !HasReason(a.Err, ReasonRecoveryUnit):
-			return a.Err
-		}
-	}
-	if len(unreachable) == 0 {
-		return attempts[0].Err
-	}
-	slices.Reverse(unreachable)
-	return &UnreachableError{Attempts: unreachable, recoveryAnswered: len(unreachable) < len(attempts)}
-}
-
-// explain shortens an error of the HTTP client. To a TLS error it adds what the user can do.
-func explain(err error) error {
-	var u *url.Error
-	if errors.As(err, &u) {
-		err = u.Err
-	}
-	var (
-		unknown  x509.UnknownAuthorityError
-		hostname x509.HostnameError
-		invalid  x509.CertificateInvalidError
-		record   tls.RecordHeaderError
-		op       *net.OpError
-	)
-	switch {
-	case errors.As(err, &unknown):
-		return fmt.Errorf("%w: the node's certificate is not signed by the CA in the given file: give the CA file of this cluster (%w)",
-			ErrCertificateRejected, err)
-	case errors.As(err, &hostname):
-		return fmt.Errorf("%w: the node's certificate is for other addresses: use one of them, or issue a certificate with this address (%w)",
-			ErrCertificateRejected, err)
-	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
-		what, advice := "the node's certificate", certificate.NodeAdvice
-		if invalid.Cert.IsCA {
-			what, advice = "the certificate of the CA", certificate.CAAdvice
-		}
-		return fmt.Errorf("%w: %s expired at %s: %s", ErrCertificateRejected, what, invalid.Cert.NotAfter.UTC().Format(time.RFC3339), advice)
-	case errors.As(err, &invalid):
-		return fmt.Errorf("%w: the node's certificate is not valid: issue another one (%w)", ErrCertificateRejected, err)
-	case errors.As(err, &record), errors.Is(err, http.ErrSchemeMismatch):
-		return fmt.Errorf("the server at this address does not speak TLS: check that it is the API port (%w)", err)
-	// The node knows the certificate's CA, but does not accept the certificate.
-	case errors.As(err, &op) && op.Op == "remote error" && strings.HasSuffix(op.Error(), "bad certificate"):
-		return fmt.Errorf("%w: the node does not accept this client's certificate. "+
-			"Either it is revoked: get one with a new key (`tumbler pki renew NAME --new-key`). "+
-			"Or this is the node's port for other nodes: use its API port (`listen.api`). "+
-			"Or it is that of a workload, and no issuer has it (`tumbler kms issuer add --replace`). "+
-			"Or the certificate is not for clients: make one with `tumbler pki client` (%w)", ErrCertificateRejected, err)
-	case errors.As(err, &op) && op.Op == "remote error":
-		return fmt.Errorf("%w: the node does not accept this client's certificate: give one that this cluster's CA signed (`tumbler pki client`) (%w)",
-			ErrCertificateRejected, err)
-	}
-	return err
 }

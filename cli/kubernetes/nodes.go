@@ -8,17 +8,16 @@ import (
 	"net/http"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"tumbler/api/client"
+	"tumbler/internal/nearest"
 	"tumbler/internal/textfile"
 )
 
 const (
-	nextNodeAfter = 250 * time.Millisecond // how long ask waits for an answer before it also asks the next node
-	answerMargin  = 300 * time.Millisecond // ask gives up this long before the caller does, so that the caller learns the reason
-	maxWait       = 30 * time.Second       // for callers with a later deadline, or none
+	answerMargin = 300 * time.Millisecond // ask gives up this long before the caller does, so that the caller learns the reason
+	maxWait      = 30 * time.Second       // for callers with a later deadline, or none
 )
 
 var errNoNode = errors.New("no node can serve the call")
@@ -29,9 +28,8 @@ type nodes struct {
 	config      client.Config
 	credentials func() (client.KMSConfig, error) // reads the API key again
 
-	lastGood atomic.Int64 // index of the address that answered last
-
 	mu       sync.Mutex
+	choice   *nearest.Nodes // is set once, with the first clients
 	current  []*client.KMS
 	madeWith [3]string // the API key, the CA's certificates and the client certificate of current
 }
@@ -65,6 +63,9 @@ func (n *nodes) clients() ([]*client.KMS, error) {
 	for _, old := range n.current {
 		old.Close()
 	}
+	if n.choice == nil {
+		n.choice = nearest.New(addresses, nearest.ConnectUnlessProxied)
+	}
 	n.current, n.madeWith = made, settings
 	return made, nil
 }
@@ -78,9 +79,7 @@ func (n *nodes) close() {
 }
 
 // ask returns the first answer that a node gives to call, which must change nothing. It begins with
-// the node that answered last. If that fails or does not answer, it asks the next one too, and so
-// on in a circle until the time is up: during an election no node can answer. It skips a node that
-// still works on the call.
+// a near node, and goes on asking until the time is up.
 func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *client.KMS) (T, error)) (none T, _ error) {
 	clients, err := n.clients()
 	if err != nil {
@@ -94,45 +93,14 @@ func ask[T any](ctx context.Context, n *nodes, call func(context.Context, *clien
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 
-	type answer struct {
-		node  int
-		value T
-		err   error
+	answer, problems := nearest.Race(ctx, n.choice, nearest.Call[T]{
+		Send:    func(ctx context.Context, node int) (T, error) { return call(ctx, clients[node]) },
+		IsFinal: isFinal,
+	})
+	if answer == nil {
+		return none, n.noAnswer(problems)
 	}
-	answers, problems, working := make(chan answer), make([]error, len(clients)), make([]bool, len(clients))
-	next := time.NewTimer(0)
-	defer next.Stop()
-	for first, asked := int(n.lastGood.Load()), 0; ; {
-		select {
-		case <-next.C:
-			node := (first + asked) % len(clients)
-			asked++
-			next.Reset(nextNodeAfter)
-			if working[node] {
-				continue
-			}
-			working[node] = true
-			go func() {
-				value, err := call(ctx, clients[node])
-				if ctx.Err() == nil {
-					select {
-					case answers <- answer{node, value, err}:
-					case <-ctx.Done():
-					}
-				}
-			}()
-		case a := <-answers:
-			if a.err == nil || isFinal(a.err) {
-				n.lastGood.Store(int64(a.node))
-				return a.value, a.err
-			}
-			if problems[a.node], working[a.node] = a.err, false; asked < len(clients) {
-				next.Reset(0)
-			}
-		case <-ctx.Done():
-			return none, n.noAnswer(problems)
-		}
-	}
+	return answer.Value, answer.Err
 }
 
 // isFinal reports whether err is an answer that every other node would give too.

@@ -19,6 +19,7 @@ import (
 	kmsapi "k8s.io/kms/apis/v2"
 
 	"tumbler/api/client"
+	"tumbler/internal/nearest"
 	"tumbler/tests/fixtures/level"
 	"tumbler/tests/harness"
 )
@@ -122,6 +123,7 @@ func TestAWrongCAIsNotTakenForNodesThatAreDown(t *testing.T) {
 func TestASlowNodeGetsACallOnlyOnce(t *testing.T) {
 	n := &nodes{credentials: func() (client.KMSConfig, error) { return client.KMSConfig{}, nil }, current: []*client.KMS{new(client.KMS), new(client.KMS)}}
 	synctest.Test(t, func(t *testing.T) {
+		n.choice = nearest.New(make([]string, 2), func(string) (time.Duration, error) { return 0, nil })
 		var slowCalls, otherCalls atomic.Int32
 		_, err := ask(t.Context(), n, func(ctx context.Context, node *client.KMS) (bool, error) {
 			if node == n.current[0] {
@@ -221,7 +223,7 @@ func TestThePlugin(t *testing.T) {
 			{"paused follower", false, c.Pause, c.Resume}, {"paused leader", true, c.Pause, c.Resume},
 			{"killed follower", false, c.Kill, c.Start}, {"killed leader", true, c.Kill, c.Start},
 		} {
-			used := uint32(f.plugin.nodes.lastGood.Load()) // the addresses are those of the nodes 3, 1 and 2
+			used := uint32(f.plugin.nodes.choice.Order(f.Context())[0]) // the addresses are those of the nodes 3, 1 and 2
 			c.TransferLeadership(map[bool]uint32{true: used, false: 3 - used}[fault.leader])
 			fault.begin(used)
 			began := time.Now()

@@ -88,7 +88,7 @@ func (c *Caller) send(steps []*step) {
 			for i, s := range steps {
 				in.Operations[i] = s.operation
 			}
-			if err := n.invoke(ctx, Tokens+"Batch", in, out, timeout); err != nil {
+			if err := c.client.invokeAt(ctx, n, Tokens+"Batch", in, out, timeout); err != nil {
 				return err
 			}
 			if len(out.Results) != len(steps) {

@@ -1,7 +1,7 @@
 // Package client calls GREP11 on the nodes of a cluster, for the PKCS #11 module. It has one
-// connection to each node, and spreads calls over the nodes as soon as one makes them wait. If that
-// node dies, does not answer or cannot serve, it sends the call to another one. So every call must
-// be safe to repeat.
+// connection to each node, and spreads calls over the nearest nodes as soon as one makes them wait.
+// If that node dies, does not answer or cannot serve, it sends the call to another one. So every
+// call must be safe to repeat.
 //
 // Every error has a cryptoki.Code. If the node does not know a call, the error also wraps
 // errors.ErrUnsupported.
@@ -29,6 +29,7 @@ import (
 
 	"tumbler/api/grep11/wire"
 	ck "tumbler/cryptoki"
+	"tumbler/internal/nearest"
 	"tumbler/internal/retry"
 	"tumbler/internal/textfile"
 )
@@ -45,6 +46,7 @@ type Client struct {
 	Anonymous, User, SO *Caller // each has an API key. Anonymous is for calls while nobody is logged in
 
 	nodes     []*node
+	choice    *nearest.Nodes // has the same indexes as nodes
 	timeout   time.Duration
 	hasServed atomic.Bool // some node has answered
 	closed    atomic.Bool
@@ -66,7 +68,10 @@ func New(config Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{timeout: config.Timeout}
-	for _, address := range config.Nodes {
+	addresses := slices.Clone(config.Nodes)
+	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] }) // so each process prefers another node
+	c.choice = nearest.New(addresses, nearest.Connect)
+	for _, address := range addresses {
 		conn, err := grpc.NewClient("passthrough:///"+address,
 			grpc.WithTransportCredentials(secure),
 			grpc.WithNoProxy(),
@@ -84,7 +89,6 @@ func New(config Config) (*Client, error) {
 		conn.Connect()
 		c.nodes = append(c.nodes, &node{address: address, conn: conn})
 	}
-	rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] }) // so each process prefers another node
 	c.Anonymous = &Caller{client: c, apiKey: config.APIKey}
 	callerFor := func(key APIKey) *Caller {
 		if key == (APIKey{}) {
@@ -107,17 +111,17 @@ func (c *Client) Close() {
 // choose returns the best node for a call. If none is connected, it returns nil while one is still
 // connecting, and otherwise one whose error says why.
 func (c *Client) choose() (best *node) {
-	const avoided, failed = 1 << 20, 1 << 40
-	least, now := int64(math.MaxInt64), time.Now().UnixNano()
-	for _, n := range c.nodes {
-		candidate, cost := n, n.load()
+	const farther, avoided, failed = 1 << 20, 1 << 30, 1 << 40
+	least, now := int64(math.MaxInt64), time.Now()
+	for i, n := range c.nodes {
+		candidate, cost := n, n.load()+farther*int64(c.choice.Rank(i, now))
 		switch state := n.conn.GetState(); {
 		case state == connectivity.Idle || state == connectivity.Connecting:
 			n.conn.Connect()
 			candidate, cost = nil, failed-1
 		case state != connectivity.Ready:
 			cost += failed
-		case n.avoid.Load() > now:
+		case n.avoid.Load() > now.UnixNano():
 			cost += avoided
 		}
 		if cost < least {
@@ -150,7 +154,7 @@ func (c *Client) invoke(ctx context.Context, method string, in, out any) error {
 		if method == Crypto+"GenerateKey" || method == Crypto+"GenerateKeyPair" || ck.Function(keys.GetFunction())&(ck.Generate|ck.GenerateKeyPair) != 0 {
 			timeout = generationTimeout
 		}
-		return n.invoke(ctx, method, in, out, timeout)
+		return c.invokeAt(ctx, n, method, in, out, timeout)
 	})
 }
 
@@ -179,6 +183,37 @@ func (c *Client) try(attempt func(n *node, timeout time.Duration) error) error {
 		}
 	}
 	return ck.CKR_DEVICE_ERROR.With("no node has served the call. The last problem was: %s", problem)
+}
+
+// quickMethods change nothing, and a sound node answers them within milliseconds.
+var quickMethods = []string{
+	Tokens + "Batch", Tokens + "Authenticate", Tokens + "ListTokens", Tokens + "ReadObject",
+	Crypto + "WrapKey", Crypto + "UnwrapKey", Crypto + "DeriveKey", Crypto + "DigestKey", Crypto + "GenerateRandom",
+	Crypto + "GetAttributeValue", Crypto + "GetMechanismList", Crypto + "GetMechanismInfo",
+}
+
+// invokeAt sends a call to a node. If that node stops answering, out can come from another one.
+func (c *Client) invokeAt(ctx context.Context, n *node, method string, in, out any, timeout time.Duration) error {
+	first, kind, result := slices.Index(c.nodes, n), nearest.Long, out.(proto.Message)
+	if slices.Contains(quickMethods, method) {
+		kind = nearest.Quick
+	}
+	resultType := result.ProtoReflect().Type()
+	answer := nearest.Hedge(ctx, c.choice, first, kind, nearest.Call[proto.Message]{
+		Send: func(ctx context.Context, i int) (proto.Message, error) {
+			into := result
+			if i != first {
+				into = resultType.New().Interface()
+			}
+			return into, c.nodes[i].invoke(ctx, method, in, into, timeout)
+		},
+		IsFinal: func(err error) bool { return !isWorthRepeating(status.Code(err)) },
+	})
+	if answer.Node != first {
+		proto.Reset(result)
+		proto.Merge(result, answer.Value)
+	}
+	return answer.Err
 }
 
 func (n *node) invoke(ctx context.Context, method string, in, out any, timeout time.Duration) error {
