@@ -32,7 +32,7 @@ func (n *Node) siteSettings() string {
 	if n.Site == "" || n.Role != node.RoleOperational {
 		return ""
 	}
-	return "\nreads: " + node.ReadsUnderKeptLease
+	return "\nreads: kept-lease"
 }
 
 // Sites returns the names of the nodes' sites, sorted.

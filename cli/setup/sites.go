@@ -36,7 +36,7 @@ func (m member) siteSettings() string {
 	text := fmt.Sprintf("site: %q\n", m.Site)
 	if m.Role == node.RoleOperational {
 		text += "# The node answers wrap and unwrap without asking another site: see docs/operate/reads.md.\n" +
-			"reads: " + node.ReadsUnderKeptLease + "\n"
+			"reads: kept-lease\n"
 	}
 	return text
 }
