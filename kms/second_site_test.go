@@ -1,6 +1,7 @@
 package kms_test
 
 import (
+	"errors"
 	"testing"
 
 	"tumbler/cryptounit/order"
@@ -16,7 +17,9 @@ func TestWithoutTheSecondSiteNoRetryIsAcknowledged(t *testing.T) {
 	c.beforeNextCommand(func() { c.cluster.LoseLink(func() { c.must(rotate()) }) })
 	wantError(t, rotate(), kms.ErrOutcomeUnknown) // the first attempt overtakes it
 	wantError(t, rotate(), kms.ErrSecondSite)
-	wantError(t, rotate(), kms.ErrUnavailable)
+	if err := rotate(); !errors.Is(err, kms.ErrUnavailable) {
+		t.Errorf("%v is no ErrUnavailable", err)
+	}
 	c.cluster.RegainLink()
 	entries := len(c.cluster.Commands)
 	if c.must(rotate()); len(c.cluster.Commands) != entries {
