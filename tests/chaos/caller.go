@@ -112,6 +112,9 @@ func (c *caller) disable(ctx context.Context, k *key) {
 		return
 	}
 	c.workload.history.record(c.number, k.name, began, disable, result)
+	if result == succeeded {
+		c.workload.disabled.Add(1)
+	}
 }
 
 // rotate adds a version to a key. Other clients wrap with the key meanwhile.
@@ -126,6 +129,7 @@ func (c *caller) rotate(ctx context.Context, k *key) {
 	c.workload.history.record(c.number, k.name, began, use, result)
 	if result == succeeded {
 		c.workload.keys.addVersion(k)
+		c.workload.rotated.Add(1)
 	}
 	c.wrap(ctx, k)
 }

@@ -54,6 +54,8 @@ type outcome struct {
 	Rotations   int64   `json:"rotations"`
 	Standing    uint64  `json:"standing_rotations"`
 	Keys        int     `json:"keys"`
+	Rotated     int64   `json:"keys_rotated"`
+	Disabled    int64   `json:"keys_disabled"`
 	Calls       int     `json:"calls"`
 	Unanswered  int     `json:"unanswered"`
 	Lost        int     `json:"lost"`
@@ -308,6 +310,7 @@ func (r *run) updateOutcome() {
 	if r.rotator != nil {
 		r.out.Rotations, r.out.Standing = r.rotator.completed.Load(), r.rotator.standing.Load()
 		r.out.Keys = r.workload.keys.total()
+		r.out.Rotated, r.out.Disabled = r.workload.rotated.Load(), r.workload.disabled.Load()
 		r.out.Calls, r.out.Unanswered = r.workload.history.size()
 	}
 	r.out.Median, r.out.Worst = medianAndWorst(r.resumeTimes)

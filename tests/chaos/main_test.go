@@ -64,7 +64,8 @@ func TestSitesFail(t *testing.T) {
 			require.Len(t, out.SiteFaults, test.scenarios)
 			require.Zero(t, out.Lost)
 			require.Equal(t, "linearizable", out.History)
-			require.Positive(t, out.Keys)
+			require.Positive(t, out.Rotated)
+			require.Positive(t, out.Disabled)
 			require.Positive(t, out.Replaced)
 		})
 	}

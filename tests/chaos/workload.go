@@ -41,6 +41,8 @@ type workload struct {
 	needsLink    bool    // the cluster may refuse calls because its second site does not confirm
 	acknowledged changes // the creations and deletions of keys that have succeeded
 
+	rotated, disabled atomic.Int64 // how many of these calls have succeeded
+
 	paused         sync.RWMutex        // clients make calls only with the read lock. Lock it to pause them
 	answeredWrites chan time.Time      // when a write started that has succeeded. See waitForWrite
 	writesOnly     atomic.Bool         // clients only write, as fast as possible
