@@ -10,6 +10,7 @@ import (
 	"github.com/goccy/go-yaml"
 
 	"tumbler/api/client"
+	"tumbler/internal/operation/takeover"
 	"tumbler/rewrap"
 )
 
@@ -87,6 +88,8 @@ func FuzzCalls(f *testing.F) {
 		checkRoundTrip[unitFileResponse](t, body)
 		checkRoundTrip[rewrap.VerifyFailure](t, body)
 		checkRoundTrip[client.Webhooks](t, body)
+		checkRoundTrip[takeover.Share](t, body)
+		checkRoundTrip[takeover.Notice](t, body)
 	})
 }
 
