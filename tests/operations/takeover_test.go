@@ -58,7 +58,8 @@ func TestASiteTakesOverFromItsNewestNodeInARotation(t *testing.T) {
 	startWithoutMajority(c, 3)
 	mustNotTake(t, c, "give --others-are-off", "cluster", "takeover", "--site", "b", "--yes")
 	file := c.Path("takeover.order")
-	c.MustRun(takeOver("--order", file, "--keynum", "Alice")...)
+	_, shown, _ := strings.Cut(c.MustRun(takeOver("--order", file, "--keynum", "Alice")...), "Submit until:")
+	require.Contains(t, shown, "can be submitted until "+strings.Fields(shown)[0], "Alice sees the expiry that she signs")
 	mustNotTake(t, c, "1 of 2 signatures", "tke", "order", "submit", file)
 	sign := []string{"tke", "order", "sign", file, "--keynum", "Bob", "--yes"}
 	mustNotTake(t, c, "give --others-are-off", sign...)

@@ -23,7 +23,6 @@ import (
 
 const (
 	flagOthersAreOff = "others-are-off"
-	orderLifetime    = time.Hour
 	leaderPatience   = 5 * time.Second // a node needs a moment to notice that its leader is gone
 )
 
@@ -75,11 +74,9 @@ func Run(ctx context.Context, c *ceremony.Ceremony, options Options) error {
 			return err
 		}
 	}
-	if c.Has(ceremony.FlagOrder) {
-		c.Cluster.Now = failpoint.Now() // without a majority, no node knows the cluster's time
-		return c.WriteOrder(*r.Order, r.Administrators)
-	}
-	if _, err := c.SignOrWrite(r); err != nil {
+	if _, err := c.SignOrWrite(r); c.Has(ceremony.FlagOrder) {
+		return err
+	} else if err != nil {
 		return fmt.Errorf("%w\nIf administrators must sign on other workstations, give --order FILE", err)
 	}
 	return nodes.submit(ctx, c, r.SignedOrder, r.Order)
@@ -158,7 +155,9 @@ func (s site) draft(c *ceremony.Ceremony, options Options) (*signrequest.Signing
 	}
 	o.Subject.Units = slices.DeleteFunc(o.Subject.Units, func(u order.UnitRef) bool { return slices.Contains(options.Without, u.Number) })
 	o.Takeover.Site, o.Takeover.Without = options.Site, options.Without
-	o.NotAfter = failpoint.Now().Add(orderLifetime).UTC().Truncate(time.Second)
+	if o.NotAfter, err = c.TakeoverExpiry(); err != nil {
+		return nil, err
+	}
 	if err := s.fitToUnits(o); err != nil {
 		return nil, err
 	}

@@ -5,11 +5,22 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"tumbler/cli/command"
 	"tumbler/cli/workstation"
 	"tumbler/cryptounit/order"
+	"tumbler/failpoint"
 )
+
+// TakeoverExpiry returns until when a new takeover can be submitted. It uses this workstation's
+// clock, because no node knows the cluster's time without a majority.
+func (c *Ceremony) TakeoverExpiry() (time.Time, error) {
+	if c.Cluster.Now = failpoint.Now(); c.Has(FlagOrder) {
+		return c.endOfOrderFile()
+	}
+	return c.Cluster.Now.Add(orderLifetime).UTC().Truncate(time.Second), nil
+}
 
 // checkTakeoverNumber returns an error if the workstation knows another cluster with the
 // incarnation that a takeover creates.
