@@ -15,6 +15,10 @@ role: operational
 # [region].[zone].[nn].[nn], shown by `tumbler tke cryptounits`. Default: local.zone-1.01.<number>
 location: eu-de.zone-1.01.01
 
+# The nodes of one site can be lost together, as in a data center. Give all nodes a site, or none.
+# Up to 32 lowercase letters, digits and hyphens. See docs/operate/sites.md.
+# site: frankfurt
+
 # The directory for all data of this node, and of no other. Its disk needs three times the size of
 # the key store.
 data_dir: /var/lib/tumbler
@@ -169,7 +173,8 @@ audit:
 # How this node makes sure that programs get the current state. "lease" answers from the node's own
 # state, and is several times as fast. It assumes that the machine is never stopped together with
 # its clock, as some hypervisors do in a pause or a live migration. "quorum" asks the leader and a
-# majority for each call, and assumes nothing. See docs/operate/reads.md.
+# majority for each call, and assumes nothing. "kept-lease" is "lease" for distant sites: the first
+# call after a pause is fast too. See docs/operate/reads.md.
 # reads: lease
 
 timeouts:

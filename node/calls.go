@@ -37,6 +37,7 @@ const (
 	callFeatureLevel      = "feature-level"
 	callFinalizeUpgrade   = "finalize-upgrade"
 	callPeerReport        = cluster.ReportMethod
+	callConfirm           = "site-confirm"
 	callWebhooks          = "webhooks"
 	callKeptBackups       = "kept-backups"
 	callEnforce           = "enforce-revocations"
@@ -67,6 +68,7 @@ func (n *Node) handleCalls() {
 	n.cluster.Handle(callFeatureLevel, withoutBody(handleFeatureLevel))
 	n.cluster.Handle(callFinalizeUpgrade, n.handleFinalizeUpgrade)
 	n.cluster.Handle(callPeerReport, withoutBody(n.peers.handleReport))
+	n.cluster.Handle(callConfirm, n.handleConfirm)
 	n.cluster.Handle(callWebhooks, withoutBody(n.handleWebhooks))
 	n.cluster.Handle(callKeptBackups, withoutBody(n.backups.handleKeptBackups))
 	n.cluster.Handle(callEnforce, n.handleEnforce)

@@ -64,7 +64,7 @@ type Config struct {
 	Keys     Keys     `yaml:"keys"`
 	Log      Log      `yaml:"log"`
 	// Reads says how this node makes sure that clients get the current state: ReadsUnderLease
-	// (default) or ReadsByQuorum. Nodes may differ in this.
+	// (default), ReadsUnderKeptLease or ReadsByQuorum. Nodes may differ in this.
 	Reads string `yaml:"reads"`
 	// Keystores configures the connections to keystores outside of the cluster.
 	Keystores Keystores `yaml:"keystores"`
@@ -202,9 +202,14 @@ type Audit struct {
 
 // Values of Config.Reads. docs/operate/reads.md says which to choose.
 const (
-	ReadsUnderLease = "lease"  // from the node's own state. This assumes that the machine is never stopped together with its clock
-	ReadsByQuorum   = "quorum" // each call waits for the leader and a majority
+	ReadsUnderLease     = "lease"      // from the node's own state. This assumes that the machine is never stopped together with its clock
+	ReadsUnderKeptLease = "kept-lease" // the same, and the node renews its lease also while it gets no calls
+	ReadsByQuorum       = "quorum"     // each call waits for the leader and a majority
 )
+
+func (c Config) readsUnderLease() bool {
+	return c.Reads == ReadsUnderLease || c.Reads == ReadsUnderKeptLease
+}
 
 // Timeouts are durations such as 500ms, 5s or 1m.
 type Timeouts struct {

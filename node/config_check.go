@@ -19,6 +19,7 @@ import (
 	"github.com/google/uuid"
 
 	"tumbler/cluster"
+	"tumbler/internal/sitename"
 	"tumbler/internal/textfile"
 	"tumbler/label"
 	"tumbler/node/internal/sealing"
@@ -60,7 +61,7 @@ func (c Config) Validate() error {
 	v.checkKeys(c.Keys)
 	v.checkWebhooks(c.Webhooks)
 	v.checkKeystores(c.Keystores)
-	v.oneOf("reads", c.Reads, ReadsUnderLease, ReadsByQuorum)
+	v.oneOf("reads", c.Reads, ReadsUnderLease, ReadsUnderKeptLease, ReadsByQuorum)
 	v.oneOf("log.level", c.Log.Level, "trace", "debug", "info", "warn", "error")
 	v.oneOf("log.format", c.Log.Format, "json", "text")
 	if c.OIDC != nil {
@@ -104,6 +105,9 @@ func (v *validation) checkIdentity(c Config) {
 	}
 	if !locationPattern.MatchString(c.Location) {
 		v.addProblem("location", "%q is not [region].[zone].[nn].[nn], such as eu-de.zone-1.01.02", c.Location)
+	}
+	if err := sitename.Check(c.Site); c.Site != "" && err != nil {
+		v.addProblem("site", "%v", err)
 	}
 }
 

@@ -34,6 +34,7 @@ func (n *Node) buildJobs() {
 	n.backups = &scheduledBackups{ // the schedule needs resealer and backupMaker
 		config: &n.config, replica: n.replica, schedule: n.newBackupSchedule(),
 	}
+	n.confirmer = n.newConfirmer()
 	n.setAside = &setAsideKeys{log: n.log, store: n.store, cluster: n.cluster}
 	n.cleaner = &cleaner{
 		config: &n.config, log: n.log, store: n.store, cluster: n.cluster, replica: n.replica,
@@ -95,9 +96,10 @@ func (n *Node) start(ctx context.Context) {
 		refresh: adminBackend{n}.Refresh, prepareRotation: adminBackend{n}.PrepareRotation,
 	}
 	proposals := proposalDriver{n.replica, n.clock, n.administration, n.beginOwnCall}
+	sites := &siteWatcher{replica: n.replica, site: n.config.Site, log: n.log.Named("sites"), timingProblem: n.timingProblem}
 	loops := []host.Loop{
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks,
-		n.replaceOwnKeys, n.watchProcessors, n.watchProgress,
+		n.replaceOwnKeys, n.watchProcessors, n.watchProgress, sites.run, n.keepLease,
 		standingOrder.run, proposals.run, n.watchFindings, n.recordSettings, n.setAside.run,
 	}
 	for _, run := range append(loops, loopsOf(n.services, n.replica.isLeader)...) {

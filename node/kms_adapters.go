@@ -30,7 +30,10 @@ func (k kmsReader) Read(ctx context.Context) (*fsm.View, error) {
 	defer k.latency.Measure()()
 	if !k.peers.clock.ReliableNow().IsZero() { // most reads do not wait, and so need no timer
 		if view, ok := reads.TryRead(k.cluster.Reads(), k.store.View); ok {
-			return view, nil
+			if k.siteLink.MayShow(view) {
+				return view, nil
+			}
+			view.Close()
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, clientReadTimeout)

@@ -105,7 +105,7 @@ func (n *Node) collectProcess(send sendMetric) {
 	send(gauge, "node_info", "1, with the number and the role of the node.", 1, "unit", strconv.Itoa(int(n.config.Number)), "role", n.config.Role)
 	send(gauge, "ready", "1 if the node does its work; otherwise /readyz has the reason.", oneIf(n.notReadyReason() == ""))
 	send(gauge, "serves_keys", "1 if the node serves keys; otherwise /readyz/keys has the reason.", oneIf(n.noKeysReason() == ""))
-	send(gauge, "reads_under_lease", "1 if the node has the setting \"reads: lease\", and 0 with \"reads: quorum\".", oneIf(n.config.Reads == ReadsUnderLease))
+	send(gauge, "reads_under_lease", "1 if the node reads under a lease, and 0 with \"reads: quorum\".", oneIf(n.config.readsUnderLease()))
 	for _, port := range overload.RegisteredPorts() {
 		send(gauge, "connections", "Open connections, by port.", float64(port.Count()), "port", port.Port)
 		send(counter, "connections_closed_total", "Connections that this node closed because of a limit, by port.", float64(port.EvictedCount()), "port", port.Port)

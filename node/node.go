@@ -29,6 +29,7 @@ import (
 	"tumbler/internal/format/salvage"
 	"tumbler/internal/installation"
 	"tumbler/internal/operation/auditsearch"
+	"tumbler/internal/operation/sites"
 	"tumbler/internal/service/findings"
 	"tumbler/internal/service/host"
 	"tumbler/kms"
@@ -61,6 +62,7 @@ type Node struct {
 	store         *fsm.Store
 	cluster       *cluster.Cluster
 	replica       *replica
+	siteLink      *sites.Link
 	submitter     *reconcile.StatementSubmitter
 	lastKeyGuard  *lastKeyGuard
 	disk          *diskMonitor
@@ -89,6 +91,7 @@ type Node struct {
 	backups      *scheduledBackups
 	setAside     *setAsideKeys
 	cleaner      *cleaner
+	confirmer    *sites.Confirmer
 	intake       *keyIntake
 	takeover     siteTakeover
 
@@ -211,7 +214,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 	}
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
 		selfCheck: n.ownSelfCheck, installation: installation.Detect(config.file)}
-	n.replica = &replica{n.cluster, n.store, n.peers, 3*time.Second + 4*n.config.Timeouts.Election}
+	n.replica = &replica{n.cluster, n.store, n.peers, n.siteLink, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = n.newWebhookSender()
 	n.requestMetrics = newRequestMetrics()
 	n.lastKeyGuard = n.newLastKeyGuard()
@@ -251,11 +254,14 @@ func (n *Node) openState() error {
 	if err != nil {
 		return err
 	}
+	n.siteLink = sites.NewLink(store)
 	c, err := cluster.Open(n.clusterConfig(raftDir, store, opened.Load))
 	if err != nil {
 		return errors.Join(err, store.Close())
 	}
 	opened.Store(c)
+	n.siteLink.Attach(c.Reads())
+	n.clientLatency.RoundTrip = n.siteLink.RoundTrip
 	n.store, n.cluster = store, c
 	return nil
 }
@@ -274,7 +280,8 @@ func (n *Node) clusterConfig(dir string, store *fsm.Store, opened func() *cluste
 		HeartbeatTimeout: n.config.Timeouts.Heartbeat,
 		ElectionTimeout:  n.config.Timeouts.Election,
 		SnapshotBytes:    snapshotBytes(),
-		ReadLeases:       n.config.Reads == ReadsUnderLease,
+		ReadLeases:       n.config.readsUnderLease(),
+		Sites:            n.siteLink,
 		LeaseClock:       leaseClock(),
 
 		FSM: store,
@@ -341,6 +348,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.work.Go(func() { n.startCheck.run(ctx, n.log) })
 	n.work.Go(func() { n.storeCheck.run(ctx) })
 	n.work.Go(func() { n.takeover.run(ctx) })
+	n.work.Go(func() { n.confirmer.Run(ctx, n.cluster.LeaderCh()) })
 	if n.config.Sealing.Type == SealingTransit { // not in n.work: an engine or a file system that hangs must not delay the stop
 		go n.sealingToken.keepAlive(ctx, n.config, n.log.Named("sealing"))
 	}

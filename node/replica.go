@@ -11,15 +11,17 @@ import (
 	"tumbler/cluster/reads"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/operation/sites"
 	"tumbler/kms"
 )
 
 // replica reads and changes the replicated state. It implements reconcile.RaftLog, rewrap.Proposer
 // and admin.Proposer.
 type replica struct {
-	cluster *cluster.Cluster
-	store   *fsm.Store
-	peers   *peerMonitor
+	cluster  *cluster.Cluster
+	store    *fsm.Store
+	peers    *peerMonitor
+	siteLink *sites.Link
 
 	readTimeout time.Duration // longer than an election
 }
@@ -119,7 +121,7 @@ func (r *replica) requireLeader(ctx context.Context) error {
 // readWith returns the view that read returns. Afterwards this node knows the cluster's time. The
 // caller must close the view.
 func (r *replica) readWith(ctx context.Context, read func(context.Context, *reads.Protocol, func() (*fsm.View, error)) (*fsm.View, error)) (*fsm.View, error) {
-	view, err := read(ctx, r.cluster.Reads(), r.store.View)
+	view, err := r.siteLink.Read(ctx, func() (*fsm.View, error) { return read(ctx, r.cluster.Reads(), r.store.View) })
 	if err != nil {
 		return nil, r.translateError(err)
 	}

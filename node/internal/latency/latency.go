@@ -21,6 +21,8 @@ const window = 250 * time.Millisecond
 // slowly (rewrap.Backpressure). The methods are safe for concurrent use.
 type Meter struct {
 	Now func() time.Time // the clock. Do not change it while calls are measured
+	// RoundTrip returns the round trip between sites. Set it before the first call. Default: 0.
+	RoundTrip func() time.Duration
 
 	mu                          sync.Mutex
 	lastCall                    time.Time
@@ -31,8 +33,12 @@ type Meter struct {
 
 // NewMeter returns a Meter that reads the time from now.
 func NewMeter(now func() time.Time) *Meter {
-	return &Meter{Now: now, windowStart: now()}
+	return &Meter{Now: now, RoundTrip: func() time.Duration { return 0 }, windowStart: now()}
 }
+
+// tripsPerCall is how many round trips between sites a call can need in a busy cluster. They do not
+// count, since a slower rewrap would not shorten them.
+const tripsPerCall = 8
 
 // Measure starts to measure the latency of a call. The caller must call end when the call is done.
 func (w *Meter) Measure() (end func()) {
@@ -42,7 +48,8 @@ func (w *Meter) Measure() (end func()) {
 		defer w.mu.Unlock()
 		w.lastCall = w.Now()
 		w.advance(w.lastCall)
-		w.current = max(w.current, w.lastCall.Sub(start))
+		took := w.lastCall.Sub(start)
+		w.current = max(w.current, took-tripsPerCall*w.RoundTrip(), min(took, time.Microsecond))
 		w.currentCalls++
 	}
 }

@@ -59,3 +59,14 @@ func TestAWaitForAProcessorCountsMoreAmongManyCalls(t *testing.T) {
 		}
 	}
 }
+
+func TestRoundTripsBetweenSitesDoNotCount(t *testing.T) {
+	now := time.Now()
+	w := NewMeter(func() time.Time { return now })
+	w.RoundTrip = func() time.Duration { return 80 * time.Millisecond }
+	end := w.Measure()
+	now = now.Add(240 * time.Millisecond)
+	if end(); w.Longest() != time.Microsecond { // 0 would mean that no client calls
+		t.Errorf("the latency is %v", w.Longest())
+	}
+}
