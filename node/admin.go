@@ -16,6 +16,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/sitename"
 	"tumbler/kms"
 	"tumbler/reconcile"
 )
@@ -223,13 +224,19 @@ func (c adminCluster) Members() []client.Member {
 	for _, m := range c.Cluster.Members() {
 		report, _ := c.node.peers.lastReport(m.Number)
 		if m.Number == c.node.config.Number {
-			report.NotReady, report.KeyParts = c.node.notReadyReason(), keyParts(c.node.unit)
+			report.NotReady, report.KeyParts, report.Site = c.node.notReadyReason(), keyParts(c.node.unit), c.node.ownSiteReport()
 		}
 		member := client.Member{
 			Number: m.Number, ID: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader, Alive: m.Alive, LostLog: m.LostLog && !restored,
 			NotReady: report.NotReady, AppliedIndex: report.Applied, Version: report.Version, FeatureLevel: report.FeatureLevel,
 			DiskFree: report.Free, DiskLow: report.Low, Clock: c.node.peers.clockOf(m.Number), KeyParts: report.KeyParts,
 			SelfCheck: c.node.lastSelfCheck(m.Number),
+		}
+		if sitename.Check(report.Site.Name) == nil {
+			member.Site, member.TimingProblem = report.Site.Name, report.Site.TimingProblem
+		}
+		if m.Alive && c.node.config.Site != "" {
+			member.RoundTripSeconds = c.RoundTrip(m.Number).Round(time.Microsecond).Seconds()
 		}
 		if !m.Alive {
 			member.StartCommand = c.node.peers.startCommand(m.Number)

@@ -25,5 +25,8 @@ func leaseClock() func() time.Duration { return nil }
 // snapshotBytes returns cluster.Config.SnapshotBytes. 0 is the default.
 func snapshotBytes() int64 { return 0 }
 
+// delayReport does nothing.
+func delayReport() {}
+
 // stopOnSignal does nothing.
 func (*Node) stopOnSignal(context.Context) {}

@@ -48,6 +48,12 @@ func snapshotBytes() int64 {
 	return size
 }
 
+// delayReport waits for $TUMBLER_REPORT_DELAY, so that the other members measure a long round trip.
+func delayReport() {
+	delay, _ := time.ParseDuration(os.Getenv("TUMBLER_REPORT_DELAY"))
+	time.Sleep(delay)
+}
+
 // stopOnSignal lets the leak test search the memory of this process. On SIGUSR1 the process frees
 // its unused memory and stops until SIGCONT.
 func (n *Node) stopOnSignal(ctx context.Context) {

@@ -87,6 +87,7 @@ func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 	collectRotation(send, view)
 	n.collectBackups(send, view)
 	n.collectSafeguards(send, view)
+	n.collectSites(send, view)
 	if age := n.administration.MasterKeyAge(view); age != nil {
 		send(gauge, "master_key_age_seconds", "Time since the master key became the current one.", float64(age.Seconds))
 		send(gauge, "master_key_max_age_seconds", "keys.max_master_key_age; 0 if there is no limit.", float64(age.MaxSeconds))

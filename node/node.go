@@ -213,7 +213,7 @@ func openNode(ctx context.Context, config Config, log *logqueue.Log, failed chan
 		return nil, errors.Join(err, n.unit.Close())
 	}
 	n.peers = &peerMonitor{number: config.Number, cluster: n.cluster, store: n.store, disk: n.disk, clock: n.clock, unit: n.unit, notReadyReason: n.notReadyReason,
-		selfCheck: n.ownSelfCheck, installation: installation.Detect(config.file)}
+		selfCheck: n.ownSelfCheck, siteReport: n.ownSiteReport, installation: installation.Detect(config.file)}
 	n.replica = &replica{n.cluster, n.store, n.peers, n.siteLink, 3*time.Second + 4*n.config.Timeouts.Election}
 	n.webhooks = n.newWebhookSender()
 	n.requestMetrics = newRequestMetrics()

@@ -56,8 +56,23 @@ type peerReport struct {
 
 	Installation installation.Installation `json:"installation,omitzero"`
 
+	Site siteReport `json:"site,omitzero"`
+
 	sampledAt time.Time // when the node made the report, with a monotonic clock reading
 	old       bool      // the node has not answered the last call in time, so this is an earlier report
+}
+
+// siteReport is zero for a node without a site.
+type siteReport struct {
+	Name          string `json:"name"`
+	TimingProblem string `json:"timing_problem,omitempty"`
+}
+
+func (n *Node) ownSiteReport() siteReport {
+	if n.config.Site == "" {
+		return siteReport{}
+	}
+	return siteReport{n.config.Site, n.timingProblem()}
 }
 
 func (r peerReport) times() clock.Report {
@@ -76,6 +91,7 @@ type peerMonitor struct {
 	unit           *cryptounit.Unit
 	notReadyReason func() string           // Node.notReadyReason
 	selfCheck      func() client.SelfCheck // Node.ownSelfCheck
+	siteReport     func() siteReport       // Node.ownSiteReport
 
 	selfChecks sync.Map // the last client.SelfCheck of each other member, by number. It stays when the member goes down
 
@@ -203,9 +219,10 @@ func voterReports(members []cluster.Member, reports []peerReport) ([]peerReport,
 
 // handleReport answers callPeerReport.
 func (p *peerMonitor) handleReport(context.Context) ([]byte, error) {
+	delayReport()
 	report := p.ownReport()
 	report.NotReady, report.KeyParts = p.notReadyReason(), keyParts(p.unit)
-	report.SelfCheck, report.Installation = p.selfCheck(), p.installation
+	report.SelfCheck, report.Installation, report.Site = p.selfCheck(), p.installation, p.siteReport()
 	return json.Marshal(report)
 }
 
@@ -247,7 +264,7 @@ func keyParts(unit *cryptounit.Unit) (parts []client.KeyPart) {
 	return parts
 }
 
-// ownReport returns this node's report, without NotReady, KeyParts and SelfCheck.
+// ownReport returns this node's report, without NotReady, KeyParts, SelfCheck and Site.
 func (p *peerMonitor) ownReport() peerReport {
 	disk := p.disk.status()
 	return peerReport{Number: p.number, Free: disk.Free, Low: disk.Low, Clock: wallClock(), Time: p.clock.ReliableNow(), Applied: p.store.AppliedIndex(),

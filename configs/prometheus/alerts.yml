@@ -36,6 +36,32 @@ groups:
           summary: "Only one node of {{ $labels.job }} still serves keys"
           description: Do not stop it. `tumbler cluster status` says what the other operational nodes need.
 
+      - alert: TumblerSiteLinkDown
+        expr: max by (job) (tumbler_site_link_down == 1 and tumbler_has_leader == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No second site confirms the changes of {{ $labels.job }}"
+          description: Changes are refused, or only one site has them. Start the nodes at the other site, or repair the network. `tumbler cluster sites` says what to do if the site is lost.
+
+      - alert: TumblerSiteAtRisk
+        expr: |
+          max by (job, site) (tumbler_site_loss_survives{what=~"service|keys|master_key"} == 0 and on (job, instance) tumbler_has_leader == 1)
+          and on (job) count by (job) (count by (job, site) (tumbler_site_loss_survives)) > 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} may need a backup if site {{ $labels.site }} is lost"
+          description: "`tumbler cluster sites` says what would be lost, and what to change."
+
+      - alert: TumblerSitesTooFarApart
+        expr: max by (job) (tumbler_site_timing_problem == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leases or timeouts of {{ $labels.job }} do not fit the round trips between its sites"
+          description: "`tumbler cluster sites` names the nodes, and says what to change."
+
       - alert: TumblerStandingOrderEnded
         expr: max by (job) (tumbler_standing_order_ended == 1 and tumbler_has_leader == 1)
         for: 1h

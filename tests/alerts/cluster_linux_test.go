@@ -73,7 +73,7 @@ func TestAlertsOnARealCluster(t *testing.T) {
 		w.mustShow(w.use)
 	})
 	c.Sub("RequestMetrics", func(t *testing.T) { testRequestMetrics(t, c, key.ID) })
-	c.Sub("DocumentedMetrics", func(t *testing.T) { testDocumentedMetrics(t, c) })
+	c.Sub("DocumentedMetrics", func(t *testing.T) { testDocumentedMetrics(t, c, false) })
 	c.Sub("Healthy", func(*testing.T) {
 		// For longer than any rule needs, all nodes were scraped, and no alert was even pending.
 		w.mustFind(w.use, `count(min_over_time(up[4s]) == 1) == 3 and absent_over_time(ALERTS[4s]) and count(tumbler_serves_keys == 1) == 2 and sum(tumbler_is_leader) == 1`)
@@ -108,6 +108,7 @@ func TestAlertsOnARealCluster(t *testing.T) {
 	c.Sub("ManagedKey", w.testManagedKey)
 	c.Sub("Rotation", w.testRotation)
 	c.Sub("NodesFail", w.testNodesFail)
+	c.Sub("Sites", w.testSites)
 	c.Sub("DamagedKey", w.testDamagedKey)
 	c.Sub("NoRecoveryUnit", func(*testing.T) {
 		c.MustRun("tke", "standing-order", "create", "--every", "90d", "--until", "730d", "--keep", "4", "--yes")

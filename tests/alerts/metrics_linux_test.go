@@ -14,8 +14,9 @@ import (
 )
 
 // testDocumentedMetrics compares the names and labels of the metrics of a node with the table in
-// the document.
-func testDocumentedMetrics(t *testing.T, c *harness.Cluster) {
+// the document. Only a cluster with sites has the metrics about them, and only those are compared
+// there.
+func testDocumentedMetrics(t *testing.T, c *harness.Cluster, hasSites bool) {
 	_, table, _ := strings.Cut(readFile(t, document), "\n## Metrics\n")
 	documented, served := map[string]bool{}, map[string]bool{}
 	for _, m := range regexp.MustCompile("`(tumbler_\\w+[a-z])(?:\\{(.*?)\\})?`").FindAllStringSubmatch(table, -1) {
@@ -26,6 +27,10 @@ func testDocumentedMetrics(t *testing.T, c *harness.Cluster) {
 		if !strings.HasPrefix(m[1], "tumbler_raft_") && !strings.HasPrefix(m[1], "tumbler_memberlist_") {
 			served[m[1]+"{"+regexp.MustCompile(`,le=".*?"|=".*?"`).ReplaceAllString(m[2], "")+"}"] = true
 		}
+	}
+	isOther := func(name string, _ bool) bool { return strings.HasPrefix(name, "tumbler_site_") != hasSites }
+	if maps.DeleteFunc(documented, isOther); hasSites {
+		maps.DeleteFunc(served, isOther)
 	}
 	for _, name := range slices.Sorted(maps.Keys(served)) {
 		if !documented[name] {

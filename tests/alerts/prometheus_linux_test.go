@@ -81,8 +81,8 @@ func (p *prometheus) mustFind(meanwhile func(), query string) {
 	})
 }
 
-// alerts returns the alerts that fire or are pending. Each is its name, and the node, unit, webhook
-// or state that it is about.
+// alerts returns the alerts that fire or are pending. Each is its name, and the node, unit, site,
+// webhook or state that it is about.
 func (p *prometheus) alerts() (all []string, err error) {
 	var data struct {
 		Alerts []struct {
@@ -92,7 +92,7 @@ func (p *prometheus) alerts() (all []string, err error) {
 	}
 	err = p.get("alerts", &data)
 	for _, a := range data.Alerts {
-		text := a.Labels["alertname"] + " " + a.Labels["unit"] + a.Labels["webhook"] + a.Labels["state"]
+		text := a.Labels["alertname"] + " " + a.Labels["unit"] + a.Labels["webhook"] + a.Labels["state"] + a.Labels["site"]
 		for _, n := range p.cluster.Nodes {
 			if a.Labels["instance"] == n.HealthAddress() {
 				text += fmt.Sprint(n.Number)

@@ -504,3 +504,52 @@ tests:
       - expr: count by (job, kind) (ALERTS{alertname="TumblerSettingMissing", alertstate="firing"})
         eval_time: 60m
         exp_samples: [{labels: '{job="ended", kind="bucket"}', value: 1}]
+
+  - name: the link is down; in the others it is up, or a node has an old state
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_site_link_down{job="down", instance="a"}', values: 1x9}
+      - {series: 'tumbler_has_leader{job="down", instance="a"}', values: 1x70}
+      - {series: 'tumbler_site_link_down{job="up", instance="a"}', values: 0x9}
+      - {series: 'tumbler_has_leader{job="up", instance="a"}', values: 1x70}
+      - {series: 'tumbler_site_link_down{job="old", instance="a"}', values: 1x9}
+      - {series: 'tumbler_has_leader{job="old", instance="a"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerSiteLinkDown", alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerSiteLinkDown", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{job="down"}', value: 1}]
+
+  - name: keys depend on one of two sites; in the others there is one site, or a node is cut off
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_site_loss_survives{job="two", instance="a", site="x", what="keys"}', values: 0x70}
+      - {series: 'tumbler_site_loss_survives{job="two", instance="a", site="y", what="keys"}', values: 1x70}
+      - {series: 'tumbler_has_leader{job="two", instance="a"}', values: 1x70}
+      - {series: 'tumbler_site_loss_survives{job="one", instance="a", site="x", what="keys"}', values: 0x70}
+      - {series: 'tumbler_has_leader{job="one", instance="a"}', values: 1x70}
+      - {series: 'tumbler_site_loss_survives{job="old", instance="a", site="x", what="keys"}', values: 0x70}
+      - {series: 'tumbler_site_loss_survives{job="old", instance="a", site="y", what="keys"}', values: 0x70}
+      - {series: 'tumbler_has_leader{job="old", instance="a"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (job, site) (ALERTS{alertname="TumblerSiteAtRisk", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (job, site) (ALERTS{alertname="TumblerSiteAtRisk", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{job="two", site="x"}', value: 1}]
+
+  - name: the round trips stay too long; in the other they recover
+    interval: 1m
+    input_series:
+      - {series: 'tumbler_site_timing_problem{job="far", instance="a"}', values: 1x20}
+      - {series: 'tumbler_site_timing_problem{job="near", instance="a"}', values: 1x9 0x10}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="TumblerSitesTooFarApart", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="TumblerSitesTooFarApart", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{job="far"}', value: 1}]
