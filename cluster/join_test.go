@@ -51,6 +51,18 @@ func TestAForwardedJoinIsTriedAgainWhileTheMembersAreUnconfirmed(t *testing.T) {
 	}
 }
 
+func TestAForwardedJoinIsTriedAgainIfTheLeaderDoesNotAnswer(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	nodes := f.steadyCluster(2) // so the follower still knows the leader after the cut
+	follower, third := others(nodes, f.leader(nodes...))[0], f.open(f.config(3))
+	request := must(json.Marshal(joinRequest{ID: string(third.id), Address: third.Address(), Cluster: follower.clusterID(), Token: goodToken}))
+	f.network.Cut(1, 2)
+	if _, err := follower.handleJoin(f.ctx(), Peer{Number: 3, ID: third.id}, request); !isRetriable(err) {
+		t.Errorf("the joining node would not try again after: %v", err)
+	}
+}
+
 func TestJoinCanBeRepeatedAfterCrash(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
