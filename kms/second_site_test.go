@@ -27,6 +27,14 @@ func TestWithoutTheSecondSiteNoRetryIsAcknowledged(t *testing.T) {
 	}
 }
 
+func TestWithoutTheSecondSiteNoRevocationLooksDone(t *testing.T) {
+	c := newTestService(t)
+	c.cluster.SetSecondSite(fsm.SecondSiteRequired)
+	caller := c.signInWithSecret(c.cluster.APIKey)
+	c.cluster.LoseLink(func() { c.must(c.service.RevokeOwnToken(t.Context(), caller)) })
+	wantError(t, c.service.RevokeOwnToken(t.Context(), caller), kms.ErrSecondSite)
+}
+
 func TestWithoutTheSecondSiteOnlyConfirmedVersionsEncrypt(t *testing.T) {
 	c := newTestService(t)
 	c.cluster.SetSecondSite(fsm.SecondSiteRequired)

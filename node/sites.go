@@ -115,15 +115,16 @@ func (w *siteWatcher) farthest(view *fsm.View) (roundTrip time.Duration) {
 
 // readyToLead returns the argument for sites.Preference.Choose.
 func (w *siteWatcher) readyToLead(view *fsm.View) (ready []uint32) {
-	earlier, preferred := w.applied[0], view.Sites().Policy.Leader
+	earlier, policy := w.applied[0], view.Sites().Policy
 	w.applied = [3]uint64{w.applied[1], w.applied[2], view.Index()}
-	if preferred == "" || preferred == w.site || !w.isLeader() {
+	if policy == (fsm.SitePolicy{}) || !w.isLeader() {
 		return nil
 	}
 	for _, m := range w.cluster.Members() {
 		unit, _ := view.Unit(m.Number)
 		r, known := w.peers.lastReport(m.Number)
-		if m.Voter && !m.Leader && unit.Site == preferred && known && !r.old && !r.Low && r.NotReady == "" && r.Applied >= earlier {
+		isReady := known && !r.old && !r.Low && r.NotReady == "" && r.Applied >= earlier
+		if m.Voter && !m.Leader && isReady && sites.LeadsBetter(policy, unit.Site, w.site) {
 			ready = append(ready, m.Number)
 		}
 	}

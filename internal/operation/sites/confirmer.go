@@ -95,6 +95,7 @@ type leadership struct {
 	lastConfirmed time.Time // or when this node began to ask
 	steadySince   time.Time // since when confirmations come without a gap; zero: they do not
 	lastFailure   error
+	isGoingDown   bool // a record that the link is down may be on its way through the log
 	isEndingDown  atomic.Bool
 	work          sync.WaitGroup
 }
@@ -204,6 +205,9 @@ func (l *leadership) note(a answer) {
 		l.lastFailure = a.err
 		return
 	}
+	if l.isGoingDown { // the record would withhold what is acknowledged now
+		return
+	}
 	if l.lastConfirmed = time.Now(); l.steadySince.IsZero() {
 		l.steadySince = l.lastConfirmed
 	}
@@ -220,9 +224,9 @@ func (l *leadership) recordLink(ctx context.Context) {
 		l.steadySince = time.Time{}
 	}
 	isSteady := !l.steadySince.IsZero() && time.Since(l.steadySince) >= l.Timeout
+	l.isGoingDown = down.Index == 0 && silence >= l.Timeout
 	switch {
-	case down.Index == 0 && silence >= l.Timeout:
-		// No confirmation may count meanwhile, or the record would bar an acknowledged version.
+	case l.isGoingDown:
 		start, err := l.Link.startOf(ctx, l.term)
 		if start.Index > confirmed.Index {
 			confirmed = start

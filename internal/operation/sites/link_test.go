@@ -129,6 +129,20 @@ func TestTheRecordOfALostLinkEndsTheWait(t *testing.T) {
 	s.create(3)
 }
 
+func TestNothingIsConfirmedWhileTheRecordMayBeInTheLog(t *testing.T) {
+	s := newTwoSites(t, fsm.SecondSiteRequired)
+	index, _ := s.create(1)
+	s.isCut.Store(true)
+	var attempts atomic.Int32
+	s.confirmers[0].Propose = func(context.Context, fsm.Command) (fsm.Result, error) {
+		s.isCut.Store(false)
+		attempts.Add(1)
+		return fsm.Result{}, context.DeadlineExceeded
+	}
+	s.runUntil(func() bool { return attempts.Load() > 2*probesPerTimeout || s.link.Settleable(index) > 0 })
+	require.Zero(t, s.link.Settleable(index))
+}
+
 func TestANewLeaderWithholdsOnlyItsOwnChanges(t *testing.T) {
 	s := newTwoSites(t, fsm.SecondSiteRequired)
 	s.CreateKeys(1, 1, 32) // under an earlier leader

@@ -1,6 +1,10 @@
 package sites
 
-import "time"
+import (
+	"time"
+
+	"tumbler/fsm"
+)
 
 const (
 	// readyTime is how long a voter must be ready before it gets the leadership (rule 123).
@@ -8,6 +12,12 @@ const (
 	// handOverPause is the shortest time between two attempts of one node to hand over.
 	handOverPause = 30 * time.Second
 )
+
+// LeadsBetter reports whether a leader should hand over from its own site to another. A leader
+// without a site cannot tell which members are at a second one, so any site is better.
+func LeadsBetter(policy fsm.SitePolicy, other, own string) bool {
+	return other != "" && other != own && (other == policy.Leader || own == "" && policy.SecondSite != fsm.SecondSiteOff)
+}
 
 // Preference decides when a leader hands over to the preferred site. The zero value is ready for
 // use, by one goroutine.
@@ -18,8 +28,8 @@ type Preference struct {
 }
 
 // Choose returns the node that should get the leadership now, or 0. Call it about once a second
-// with the voters at the preferred site that are ready and up to date, the best one first. There
-// are none unless this node leads at another site.
+// with the voters that would lead better, and are ready and up to date. There are none unless this
+// node leads.
 func (p *Preference) Choose(ready []uint32, now time.Time) (choice uint32) {
 	readySince := map[uint32]time.Time{}
 	for _, number := range ready {

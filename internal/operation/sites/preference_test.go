@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"tumbler/fsm"
 )
 
 func TestALeaderHandsOverToANodeThatStaysReady(t *testing.T) {
@@ -20,6 +22,16 @@ func TestALeaderHandsOverToANodeThatStaysReady(t *testing.T) {
 	require.Zero(t, at(39, 1, 4))
 	require.EqualValues(t, 4, at(40, 1, 4), "node 1 has not taken over")
 	require.EqualValues(t, 4, at(70, 4))
+}
+
+func TestLeadsBetter(t *testing.T) {
+	prefersA, needsTwo := fsm.SitePolicy{Leader: "a"}, fsm.SitePolicy{SecondSite: fsm.SecondSiteRequired}
+	require.True(t, LeadsBetter(prefersA, "a", "b"))
+	require.False(t, LeadsBetter(prefersA, "a", "a"))
+	require.False(t, LeadsBetter(prefersA, "b", ""))
+	require.True(t, LeadsBetter(needsTwo, "b", ""))
+	require.False(t, LeadsBetter(needsTwo, "b", "a"))
+	require.False(t, LeadsBetter(needsTwo, "", "a"))
 }
 
 func TestTimingProblem(t *testing.T) {

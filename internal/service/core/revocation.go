@@ -55,6 +55,9 @@ func (s *Service) RevokeOwnToken(ctx context.Context, caller Caller) error {
 	var err error = errNoToken
 	if TokenID(caller.Token) != "" || caller.hasAPIKey() { // no state makes anything else valid
 		if err = c.refresh(); err == nil {
+			err = c.checkMayChange(ActionRevokeToken) // first: to a retry, "unauthorized" would mean success
+		}
+		if err == nil {
 			err = TranslateError(c.authenticateToken())
 		}
 	}
