@@ -84,8 +84,8 @@ func (s *Server) overviewUnits(v *fsm.View, rotation client.RotationStatus) []cl
 	return out
 }
 
-// lastRegisters returns the registers of a unit after its last report, or after its last statement
-// about the rotation if that is newer.
+// lastRegisters returns the registers of a unit after the newest of its last report, its last
+// activation, and its last statement about the rotation.
 func lastRegisters(u fsm.Unit, rotation client.RotationStatus) client.Registers {
 	out := client.Registers{Current: newRegister("", ""), New: newRegister("", "")}
 	generation := uint64(0)
@@ -98,6 +98,11 @@ func lastRegisters(u fsm.Unit, rotation client.RotationStatus) client.Registers 
 	for _, part := range rotation.Units {
 		if part.Number == u.Number && part.Statement != nil && part.Statement.Generation > generation {
 			return part.Registers
+		}
+	}
+	if signed, err := order.DecodeSignedStatement(u.GenerationProof); err == nil && u.Generation > generation { // a later order need not name the unit
+		if last, err := signed.Verify(u.Identity); err == nil && last.Kind == order.Activated {
+			return client.Registers{Current: newRegister(client.RegisterValid, hexText(last.Pattern)), New: newRegister("", "")}
 		}
 	}
 	return out

@@ -71,6 +71,18 @@ func TestSitesInTheStatus(t *testing.T) {
 	require.Empty(t, w.mustStatus().Sites.Takeover, "the cluster has been restored elsewhere")
 }
 
+func TestUnitsKeepTheMasterKeyWhenAnotherIsRecovered(t *testing.T) {
+	t.Parallel()
+	w := newTestCluster(t)
+	w.Submit(order.Rotate, nil)
+	w.AdvanceTo(fsm.StateComplete)
+	v := w.View()
+	defer v.Close()
+	for _, u := range v.Units() {
+		require.True(t, hasMasterKey(u, hexText(v.Cluster().Pattern), client.RotationStatus{}), "unit %d, which the last order does not name", u.Number)
+	}
+}
+
 func TestSitesWhileTheLinkIsDown(t *testing.T) {
 	t.Parallel()
 	w := newTestCluster(t).place("aabab")
