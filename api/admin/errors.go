@@ -53,7 +53,8 @@ var errorTable = []errorRow{
 	{fsm.ErrVersionInUse, client.CodeConflict, 409, ""},
 	{fsm.ErrRecordsDiffer, client.CodeConflict, 409, ""},
 	{fsm.ErrSecondSite, "second_site", 503, "run the command again when the link is back (`tumbler cluster sites`). " +
-		"To go on with one site: `tumbler cluster sites set --second-site preferred`"},
+		"To allow changes meanwhile: `tumbler cluster sites set --second-site preferred`. " +
+		"A rotation needs all sites: docs/operate/sites.md says how to remove a lost one"},
 	{fsm.ErrClockSkew, client.CodeNotReady, 503, hintTryAnotherNode},
 	{fsm.ErrNotificationUnknown, client.CodeNotFound, 404, "list the notifications: `tumbler notifications list`"},
 

@@ -15,6 +15,12 @@ func TestTheSitesDocumentIsTrue(t *testing.T) {
 	document.NewShell(t, 5, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/sites.md", 15)
 }
 
+func TestTheTakeoverDocumentIsTrue(t *testing.T) {
+	level.CI(t)
+	harness.WithoutRaceDetector(t)
+	document.NewShell(t, 5, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/takeover.md", 17)
+}
+
 // TestInvitationsWithSites sets up two sites, and invites an added, a replaced and a restored node.
 func TestInvitationsWithSites(t *testing.T) {
 	level.CI(t)

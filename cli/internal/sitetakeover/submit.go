@@ -152,7 +152,7 @@ func (r result) show(w io.Writer, o *order.Order, practice bool) {
 	showList(w, "These commands may have been committed, and were not applied. Repeat those that you need:", r.Ignored)
 	showList(w, "NOT TAKEN, so rescue the directories of step 3 before you delete them:", r.NotTaken)
 	unit := o.Subject.Units[0]
-	command.PrintLine(w, "1. Check your newest keys, and take a backup (`tumbler cluster backup save`).\n"+
+	command.PrintLine(w, "1. Check your newest keys, and take a backup (`tumbler cluster backup save --unit N FILE`).\n"+
 		"2. Add nodes (`tumbler node add`). Then set the site policy and the standing order again.\n"+
 		"3. Delete before-takeover-* in the data_dir of each node: it has master keys and deleted keys.\n"+
 		"4. If an old node returns, it stops and says how to rescue its keys.\n"+
