@@ -30,11 +30,16 @@ chaos: deps-chaos chaos-command chaos-program
 chaos-command: deps-network
 	@$(TESTING) go build -o bin/chaos ./tests/chaos
 
-# test-sites destroys and cuts off each site in each state of a rotation, at three round trips.
-# CHAOS_FLAGS='-round-trips 80ms -states none,activating' selects some.
+# test-sites destroys and cuts off each site in each state of a rotation. ROUND_TRIPS=80ms and
+# CHAOS_FLAGS='-states none,activating' select some. It starts several clusters, because the checks
+# take longer with each key.
+test-sites: ROUND_TRIPS = 2ms 30ms 80ms
 test-sites: chaos-command chaos-program
-	for sites in 3 2; do bin/chaos -binary bin/tumbler-chaos -seed $(SEED) -sites $$sites \
-		-site-faults required,preferred,cut,destroy $(CHAOS_FLAGS); done
+	@for trip in $(ROUND_TRIPS); do for sites in '3 -at '{a,b,c} 2; do \
+		for faults in required,cut preferred,destroy; do \
+			bin/chaos -binary bin/tumbler-chaos -seed $(SEED) -round-trips $$trip -sites $$sites \
+				-site-faults $$faults $(CHAOS_FLAGS); \
+	done; done; done
 
 # This program is built like a release, without C code, but has failpoints.
 chaos-program:

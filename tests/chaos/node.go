@@ -39,12 +39,10 @@ func newNode(c *cluster, number uint32) (*node, error) {
 	}
 	settings := "disk: {min_free_mib: 16, reserve_mib: 4}\nlog: {level: debug, format: text}"
 	settings += "\nkeys: {policy_month: 10s}" // the leader then moves KMIP objects every second
-	switch c.mode {
-	case randomFaults:
-	case siteFaults:
-		settings += "\ntimeouts: {fence: 10s}" // many rotations end without a site
-	case benchmark:
+	if c.mode == benchmark {
 		settings = "log: {format: text}"
+	} else if c.mode == siteFaults && c.sites == threeSites {
+		settings += "\ntimeouts: {fence: 10s}" // many rotations end without a site
 	}
 	if c.sites != "" {
 		settings += "\nreads: kept-lease\nsite: " + c.sites.of(number)

@@ -50,7 +50,7 @@ type sitePlan struct {
 func (p *sitePlan) defineFlags() {
 	p.at, p.states, p.roundTrips = []string{"a", "b", "c"}, rotationStates, usualRoundTrips
 	flag.IntVar(&p.count, "sites", 0, "give the nodes 3 sites (2+2+1), or 2 (3+2)")
-	listFlag(&p.faults, "site-faults", "inject these faults in place of random ones", destroy, cutOff, linkRequired, linkPreferred)
+	listFlag(&p.faults, "site-faults", "inject these faults in place of random ones. Three sites skip the last two", destroy, cutOff, linkRequired, linkPreferred)
 	listFlag(&p.at, "at", "inject -site-faults only at these sites. Of two sites, only a fails", p.at...)
 	listFlag(&p.states, "states", "inject -site-faults only in these states of a rotation. All but none and rewrapped need failpoints", p.states...)
 	flag.Func("round-trips", "round trips between sites, each at most 1s (default 2ms,30ms,80ms)", func(list string) error {
