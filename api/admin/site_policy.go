@@ -107,7 +107,7 @@ func sitePolicyDetail(in client.SetSitePolicyRequest) string {
 }
 
 // checkSecondSiteRemains returns an error if the cluster would refuse all changes without these
-// members. That includes the changes that add a node, so it applies while the link is down too.
+// members. It applies while the link is down too, since the link could not return without them.
 func (s *Server) checkSecondSiteRemains(v *fsm.View, removed ...uint32) error {
 	if v.Sites().Policy.SecondSite != fsm.SecondSiteRequired {
 		return nil

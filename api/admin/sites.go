@@ -148,7 +148,8 @@ func takeoverAdvice(sites []string) string {
 	if len(sites) > 1 {
 		text += ", or the same for site " + strings.Join(sites[1:], " or ")
 	}
-	return text + " (docs/operate/takeover.md)"
+	return text + " (docs/operate/takeover.md). With two sites, all acknowledged keys are safe if all nodes of the remaining site take part, " +
+		"and `--second-site required` was set while the link was up and not relaxed since. This node cannot know whether the other site has relaxed it"
 }
 
 // placementAdvisories says what is wrong with the places of the nodes.
@@ -158,7 +159,8 @@ func placementAdvisories(status client.Status, losses []placement.Loss) (list []
 			"name another site, or run `tumbler cluster sites set --no-leader`")
 	}
 	if unplaced := withoutSite(status.Members); len(unplaced) > 0 { // the other problems may only follow from this one
-		return append(list, fmt.Sprintf("some nodes have no site (%s), so they count as lost with every site: %s", joinNumbers(unplaced), giveSite))
+		return append(list, fmt.Sprintf("some nodes have no site (%s), so they count as lost with every site, "+
+			"and all nodes get only short read leases, which slows reads between distant sites: %s", joinNumbers(unplaced), giveSite))
 	}
 	if status.Cluster.Initialized && len(losses) > 1 { // nobody expects to survive the loss of the only site
 		for _, loss := range losses {

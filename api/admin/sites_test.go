@@ -49,7 +49,7 @@ func TestSitesInTheStatus(t *testing.T) {
 	t.Parallel()
 	w := newTestCluster(t)
 	require.Nil(t, w.mustStatus().Sites)
-	require.Contains(t, fmt.Sprint(w.place("aab").mustStatus().Advisories), "some nodes have no site (4, 5)")
+	require.Regexp(t, `some nodes have no site \(4, 5\).*short read leases`, fmt.Sprint(w.place("aab").mustStatus().Advisories))
 	status := w.place("aabab").mustStatus()
 	require.Empty(t, status.Warnings)
 	require.Contains(t, fmt.Sprint(status.Advisories), "if site a is lost, the newest keys can be lost")
@@ -66,6 +66,8 @@ func TestSitesInTheStatus(t *testing.T) {
 	}
 	status = w.mustStatus()
 	require.Contains(t, fmt.Sprint(status.Warnings), "`tumbler cluster takeover --site b`")
+	require.Contains(t, fmt.Sprint(status.Warnings), "keys are safe if")
+	require.Equal(t, "unknown", status.Sites.List[0].IfLost.Keys)
 	require.Equal(t, client.SiteLinkUnknown, status.Sites.Link.State)
 	w.otherCluster = []uint32{1}
 	require.Empty(t, w.mustStatus().Sites.Takeover, "the cluster has been restored elsewhere")

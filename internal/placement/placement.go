@@ -145,10 +145,8 @@ func (c Cluster) keysSurvive(rest []Node) Answer {
 		return Unknown // the link is about to go down
 	case isCurrent: // each new entry needs a survivor that is up, which then has all earlier ones
 		return Yes
-	case c.SecondSite == Required && up == votes(rest):
-		return Yes
 	}
-	return Unknown
+	return Unknown // even with Required: the nodes that are down may have relaxed the policy
 }
 
 func (c Cluster) retiredKeysSurvive(rest []Node) Answer {

@@ -47,7 +47,7 @@ func TestTheLossOfASite(t *testing.T) {
 		{"a a ar bd brd", required, "no unknown unknown yes unknown", ""},
 		{"a a ar b br", Cluster{SecondSite: Required, LinkDown: true}, "after_takeover unknown yes yes yes", ""},
 		{"a a ar b br", Cluster{SecondSite: Preferred, LinkDown: true, Unconfirmed: 1}, "after_takeover no yes yes yes", ""},
-		{"ad ad ard b br", Cluster{SecondSite: Required, Stale: true}, "after_takeover yes yes yes yes", ""},
+		{"ad ad ard b br", Cluster{SecondSite: Required, Stale: true}, "after_takeover unknown yes yes yes", ""},
 		{"ad ad ard b brd", Cluster{SecondSite: Required, Stale: true}, "after_takeover unknown yes yes unknown", ""},
 		{"ad ad ard b br", Cluster{SecondSite: Preferred, Stale: true}, "after_takeover unknown yes yes yes", ""},
 
