@@ -68,3 +68,16 @@ func TestOnlySafeCallsLeaveALostNode(t *testing.T) {
 		})
 	}
 }
+
+func TestASitePolicyGoesToOneNode(t *testing.T) {
+	var calls atomic.Int32
+	ca := newCA(t)
+	c, err := New(ca.config(ca.serveNode(hangUp(&calls)), ca.serveNode(hangUp(&calls))))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, err := c.SetSitePolicy(t.Context(), SetSitePolicyRequest{}); !errors.Is(err, ErrOutcomeUnknown) || calls.Load() != 1 {
+		t.Errorf("the nodes had %d calls: %v", calls.Load(), err)
+	}
+}

@@ -93,7 +93,8 @@ type SitePolicyResult struct {
 	Warnings  []string   `json:"warnings,omitempty"` // text for the user
 }
 
-// SetSitePolicy changes the site policy. It needs a leader, but no link to a second site.
+// SetSitePolicy changes the site policy. It needs a leader, but no link to a second site. The
+// request is never repeated, since a late copy could undo a newer policy: see [ErrOutcomeUnknown].
 func (c *Client) SetSitePolicy(ctx context.Context, r SetSitePolicyRequest) (SitePolicyResult, error) {
-	return post[SitePolicyResult](ctx, c, "/cluster/sites", idempotent, r)
+	return post[SitePolicyResult](ctx, c, "/cluster/sites", nonIdempotent, r)
 }

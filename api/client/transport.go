@@ -254,10 +254,16 @@ func (t *transport) callNode(ctx context.Context, first int, r request) (reply, 
 			attempt.impatient = r.impatient || node != first
 			return t.callAddress(ctx, t.addresses[node], attempt)
 		},
-		IsFinal: func(err error) bool { return !shouldTryNext(err, r.effect) },
+		IsFinal:      func(err error) bool { return !shouldTryNext(err, r.effect) },
+		IsResponse:   isResponseError,
+		IsLeaderless: func(err error) bool { return errors.Is(err, errLeaderless) },
 	})
-	if answer.Node != first {
-		t.close() // a change that is sent on another dead connection would have an unknown outcome
+	if answer.Node != first || errors.Is(answer.Err, nearest.ErrUnreachable) {
+		go func() {
+			if t.nodes.IsUnreachable(first) {
+				t.close() // a change that is sent on another dead connection would have an unknown outcome
+			}
+		}()
 	}
 	return answer.Value, answer.Err
 }

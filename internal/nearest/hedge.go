@@ -2,6 +2,7 @@ package nearest
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +12,9 @@ const (
 	patience      = time.Second            // a node that answers no call for this long is silent
 	nextNodeAfter = 250 * time.Millisecond // how long a race waits before it also asks the next node
 )
+
+// ErrUnreachable is the cause with which Hedge ends the context of a call that it gives up.
+var ErrUnreachable = errors.New("the node does not answer, and accepts no connection")
 
 // Kind says when a call may go to a second node while the first has not answered.
 type Kind int
@@ -29,6 +33,10 @@ type Call[T any] struct {
 	Send func(ctx context.Context, node int) (T, error)
 	// IsFinal reports whether every other node would answer with this error too.
 	IsFinal func(error) bool
+
+	// IsResponse reports whether an error came from the node, and IsLeaderless whether it says that
+	// the node has no leader. Only Hedge needs them.
+	IsResponse, IsLeaderless func(error) bool
 }
 
 // Answer is the result of Call.Send at a node.
@@ -39,17 +47,27 @@ type Answer[T any] struct {
 }
 
 // Hedge sends a call to one node. If that node stays silent and the kind of call allows it, Hedge
-// also lets the other nodes [Race]. It returns the result of the first node, whatever that is,
+// also asks the other nodes in turn. It returns the result of the first node, whatever that is,
 // unless another node has given a final answer before. No Send runs any more when it returns.
 //
-// A node that still answers other calls is not silent, so a busy cluster gets no call twice.
+// Hedge must not add to an overload. So a node that serves or refuses other calls is not silent,
+// and no node is asked twice. Neither applies to a node without a leader: it may be cut off, or an
+// election may be running.
 func Hedge[T any](ctx context.Context, s *Nodes, first int, kind Kind, call Call[T]) Answer[T] {
 	own := Answer[T]{Node: first}
 	if len(s.nodes) == 1 {
 		own.Value, own.Err = call.Send(ctx, first)
 		return own
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	send := call.Send
+	call.Send = func(ctx context.Context, i int) (T, error) {
+		value, err := send(ctx, i)
+		if err != nil && call.IsResponse(err) && !call.IsLeaderless(err) {
+			s.refused(i)
+		}
+		return value, err
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
 	var running sync.WaitGroup
 	var other *Answer[T]
 	running.Add(1)
@@ -59,11 +77,12 @@ func Hedge[T any](ctx context.Context, s *Nodes, first int, kind Kind, call Call
 			return
 		}
 		others := slices.DeleteFunc(s.Order(ctx), func(i int) bool { return i == first })
-		other, _ = race(ctx, s, others, call, &running)
-		cancel()
+		h := hedge{nodes: s, first: first, others: slices.Clone(others), kind: kind, isLeaderless: call.IsLeaderless}
+		other, _ = race(ctx, s, others, call, h.next, &running)
+		cancel(ErrUnreachable)
 	})
 	own.Value, own.Err = call.Send(ctx, first)
-	cancel()
+	cancel(nil)
 	if !late.Stop() {
 		running.Wait()
 	}
@@ -74,6 +93,41 @@ func Hedge[T any](ctx context.Context, s *Nodes, first int, kind Kind, call Call
 		return *other
 	}
 	return own
+}
+
+// A chooser returns the node that a race asks now, or askNobody, or giveUp. For each node, it gets
+// whether that still works on the call, and its last error.
+type chooser func(working []bool, problems []error) int
+
+const askNobody, giveUp = -1, -2
+
+// hedge chooses the further nodes for one call of Hedge.
+type hedge struct {
+	nodes        *Nodes
+	first        int
+	others       []int // the node that was asked last is at the end
+	kind         Kind
+	isLeaderless func(error) bool
+}
+
+// next is a chooser.
+func (h *hedge) next(working []bool, problems []error) int {
+	isReachable := func(i int) bool { return !h.nodes.isLost(i, Long) }
+	mayAnswer := slices.ContainsFunc(h.others, func(i int) bool { return working[i] && isReachable(i) })
+	if !h.nodes.isLost(h.first, h.kind) || h.kind == Long && mayAnswer {
+		return askNobody
+	}
+	for at, i := range h.others {
+		if !working[i] && (problems[i] == nil || h.isLeaderless(problems[i])) {
+			h.others = append(slices.Delete(h.others, at, at+1), i)
+			return i
+		}
+	}
+	// The caller's own retries are better than waiting for the timeout at an unreachable node.
+	if !mayAnswer && !isReachable(h.first) && slices.ContainsFunc(h.others, isReachable) {
+		return giveUp
+	}
+	return askNobody
 }
 
 // waitUntilLost returns true when a call of this kind should no longer count on a node, or false
@@ -119,10 +173,18 @@ func (s *Nodes) isLost(i int, kind Kind) bool {
 func Race[T any](ctx context.Context, s *Nodes, call Call[T]) (_ *Answer[T], problems []error) {
 	measuring, cancel := context.WithTimeout(ctx, nextNodeAfter)
 	defer cancel()
-	return race(ctx, s, s.Order(measuring), call, new(sync.WaitGroup))
+	order, turn := s.Order(measuring), 0
+	inACircle := func(working []bool, _ []error) int {
+		i := order[turn%len(order)]
+		if turn++; working[i] {
+			return askNobody
+		}
+		return i
+	}
+	return race(ctx, s, order, call, inACircle, new(sync.WaitGroup))
 }
 
-func race[T any](ctx context.Context, s *Nodes, order []int, call Call[T], running *sync.WaitGroup) (*Answer[T], []error) {
+func race[T any](ctx context.Context, s *Nodes, order []int, call Call[T], choose chooser, running *sync.WaitGroup) (*Answer[T], []error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	answers := make(chan Answer[T], len(order))
@@ -132,12 +194,15 @@ func race[T any](ctx context.Context, s *Nodes, order []int, call Call[T], runni
 	for asked := 0; ; {
 		select {
 		case <-next.C:
-			i := order[asked%len(order)]
-			asked++
 			next.Reset(nextNodeAfter)
-			if working[i] {
+			i := choose(working, problems)
+			switch i {
+			case askNobody:
 				continue
+			case giveUp:
+				return nil, problems
 			}
+			asked++
 			working[i] = true
 			running.Go(func() {
 				if value, err := call.Send(ctx, i); ctx.Err() == nil {

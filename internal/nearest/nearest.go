@@ -129,6 +129,27 @@ func (s *Nodes) Answered(i int) {
 	s.first, n.answeredAt, n.unreachable, n.pause, n.pausedUntil = i, time.Now(), false, 0, time.Time{}
 }
 
+// refused notes that a node has answered a call with an error, and so is not silent.
+func (s *Nodes) refused(i int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.nodes[i].answeredAt, s.nodes[i].unreachable = time.Now(), false
+}
+
+// IsUnreachable reports whether a node accepts no connection. It waits for a measurement that is
+// running, which takes at most half a second.
+func (s *Nodes) IsUnreachable(i int) bool {
+	s.mu.Lock()
+	measured := s.nodes[i].measured
+	s.mu.Unlock()
+	if measured != nil {
+		<-measured
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.nodes[i].unreachable
+}
+
 // Failed notes that a node has not served a call that another node might serve.
 func (s *Nodes) Failed(i int) {
 	s.mu.Lock()

@@ -18,10 +18,14 @@ const (
 	serving    = iota
 	leaderless // it refuses calls at once
 	hanging    // it accepts connections, and answers no call
+	busy       // it refuses calls at once, and has a leader
 	vanished
 )
 
-var errNoService = errors.New("no service")
+var (
+	errNoService = errors.New("no service")
+	errBusy      = errors.New("busy")
+)
 
 // network has nodes in simulated time.
 type network struct {
@@ -51,9 +55,18 @@ func (w *network) call(t *testing.T, kind Kind) (_ Answer[bool], took time.Durat
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	answer := Hedge(ctx, w.Nodes, w.Order(ctx)[0], kind, Call[bool]{Send: w.send, IsFinal: func(error) bool { return false }})
+	answer := w.hedge(ctx, kind)
 	require.Zero(t, w.running.Load(), "the caller may free the request now")
 	return answer, time.Since(start)
+}
+
+func (w *network) hedge(ctx context.Context, kind Kind) Answer[bool] {
+	return Hedge(ctx, w.Nodes, w.Order(ctx)[0], kind, Call[bool]{
+		Send:         w.send,
+		IsFinal:      func(error) bool { return false },
+		IsResponse:   func(err error) bool { return errors.Is(err, errBusy) },
+		IsLeaderless: func(err error) bool { return errors.Is(err, errNoService) },
+	})
 }
 
 func (w *network) send(ctx context.Context, i int) (bool, error) {
@@ -65,6 +78,8 @@ func (w *network) send(ctx context.Context, i int) (bool, error) {
 		return true, nil
 	case leaderless:
 		return false, errNoService
+	case busy:
+		return false, errBusy
 	}
 	<-ctx.Done()
 	<-time.After(time.Duration(i) * time.Millisecond)
@@ -146,6 +161,60 @@ func TestABusyNodeKeepsItsCalls(t *testing.T) {
 		w.call(t, Quick)
 		require.Zero(t, w.calls[1].Load())
 	})
+}
+
+func TestARefusalIsASignOfLife(t *testing.T) {
+	for state, moves := range map[int32]bool{busy: false, leaderless: true} {
+		simulate(t, []time.Duration{1, 1}, func(t *testing.T, w *network) {
+			w.state[0].Store(hanging)
+			for n := range 59 {
+				defer time.AfterFunc(time.Duration(n+1)*patience/2, func() {
+					w.state[0].Store(state)
+					w.hedge(t.Context(), Once)
+				}).Stop()
+			}
+			answer, _ := w.call(t, Quick)
+			require.Equal(t, moves, answer.Value)
+		})
+	}
+}
+
+func TestBusyNodesAreAskedOnce(t *testing.T) {
+	for _, fault := range []int32{hanging, vanished} {
+		simulate(t, []time.Duration{1, 1, 1}, func(t *testing.T, w *network) {
+			w.call(t, Quick)
+			w.state[0].Store(fault)
+			w.state[1].Store(busy)
+			w.state[2].Store(busy)
+			_, took := w.call(t, Quick)
+			require.Equal(t, []int32{1, 1}, []int32{w.calls[1].Load(), w.calls[2].Load()})
+			require.Equal(t, fault == vanished, took < 2*time.Second, "only an unreachable node is given up")
+		})
+	}
+}
+
+func TestALongCallRunsAtOneSoundNode(t *testing.T) {
+	simulate(t, []time.Duration{1, 1, 1}, func(t *testing.T, w *network) {
+		w.call(t, Long)
+		<-time.After(time.Second)
+		w.state[0].Store(vanished)
+		w.state[1].Store(hanging)
+		defer time.AfterFunc(10*time.Second, func() { w.state[1].Store(vanished) }).Stop()
+		answer, took := w.call(t, Long)
+		require.Equal(t, 2, answer.Node)
+		require.InDelta(t, 11, took.Seconds(), 1)
+	})
+}
+
+func TestASilentNodeIsNotUnreachable(t *testing.T) {
+	for _, fault := range []int32{hanging, vanished} {
+		simulate(t, []time.Duration{1, 1}, func(t *testing.T, w *network) {
+			w.call(t, Quick)
+			w.state[0].Store(fault)
+			w.call(t, Quick)
+			require.Equal(t, fault == vanished, w.IsUnreachable(0))
+		})
+	}
 }
 
 func TestConnect(t *testing.T) {

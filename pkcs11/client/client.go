@@ -207,7 +207,9 @@ func (c *Client) invokeAt(ctx context.Context, n *node, method string, in, out a
 			}
 			return into, c.nodes[i].invoke(ctx, method, in, into, timeout)
 		},
-		IsFinal: func(err error) bool { return !isWorthRepeating(status.Code(err)) },
+		IsFinal:      func(err error) bool { return !isWorthRepeating(status.Code(err)) },
+		IsResponse:   isResponse,
+		IsLeaderless: func(err error) bool { return isResponse(err) && status.Code(err) == codes.Unavailable },
 	})
 	if answer.Node != first {
 		proto.Reset(result)
@@ -228,6 +230,11 @@ func (n *node) invoke(ctx context.Context, method string, in, out any, timeout t
 		n.running.Add(-1)
 	}(time.Now())
 	return n.conn.Invoke(ctx, method, in, out)
+}
+
+// isResponse reports whether an error came from a node, and not from the connection or a timeout.
+func isResponse(err error) bool {
+	return wire.DetailOf(err) != nil || status.Code(err) == codes.ResourceExhausted
 }
 
 func isWorthRepeating(code codes.Code) bool {
