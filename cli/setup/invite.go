@@ -294,6 +294,9 @@ func inviteToRunningCluster(ctx context.Context, i *command.Invocation, d *direc
 		return err
 	}
 	d.keepSites(nodes, list.Members)
+	if err := checkNewSites(nodes, list.Members); err != nil {
+		return err
+	}
 	var peers []string
 	for _, m := range list.Members {
 		if m.Voter {

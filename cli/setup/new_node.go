@@ -93,6 +93,7 @@ func (n *nodeChange) checkNewNode(status client.Status, m member) error {
 	err := n.New.Identity.UnmarshalText([]byte(s.Fingerprint))
 	other, isTaken := n.draft.Unit(s.Number)
 	isRunning := slices.ContainsFunc(n.units, func(u ceremony.Unit) bool { return u.UnitRef == other && u.Err == nil })
+	rest := slices.DeleteFunc(slices.Clone(n.members), func(o client.Member) bool { return o.Number == s.Number })
 	switch {
 	case err != nil:
 		problem = "runs an earlier release: install that of the other nodes"
@@ -108,6 +109,8 @@ func (n *nodeChange) checkNewNode(status client.Status, m member) error {
 		problem = fmt.Sprintf("has the number of node %d: give it another one, or stop that node and run `tumbler node replace %[1]d`", s.Number)
 	case isTaken && other != n.New && status.Cluster.Bootstrapped:
 		problem = "has the log of the old node: stop it, move raft/ and state/ out of its data_dir, and start it again"
+	case s.Site == "" && allHaveSites(rest):
+		problem = "has no site, but all other members have one: write `site: NAME` into its node.yaml, and restart it"
 	case n.Old.Number != 0 && !slices.Contains(n.draft.Units, n.Old):
 		return errors.New("the nodes of the cluster have changed meanwhile: run the command again")
 	default:
@@ -139,6 +142,9 @@ func (n *nodeChange) invite(ctx context.Context, m member) error {
 			return err
 		}
 		d.keepSites(nodes, n.members)
+		if err := checkNewSites(nodes, n.members); err != nil {
+			return err
+		}
 		m = nodes[0]
 		plan, err := n.joinPlan(ctx, m)
 		if err != nil {

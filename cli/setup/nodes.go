@@ -42,7 +42,7 @@ func NodeCommands(s command.Streams) []*urfave.Command {
 		Name: "replace", Usage: "Replace a node, lost or not, by a new one (on a workstation)", ArgsUsage: "NODE",
 		Description: "NODE is a number or a host. The new node gets the number of a lost one. A node that still runs stays until the new one has the master keys, under a new number. " +
 			newNode + signing + siteHelp + "Examples:\n   tumbler node replace node-3\n   tumbler node replace 2 --with node-2b",
-		Flags:  flags(command.StringFlag("with", "`HOST` or HOST:PORT of the new node, with =SITE if it has a site. Default: that of the old one")),
+		Flags:  flags(command.StringFlag("with", "`HOST` or HOST:PORT of the new node, with =SITE if the cluster has sites. Without this flag: the address and site of the old one")),
 		Action: nodeAction(s, (*nodeChange).replace),
 	}, {
 		Name: "add", Usage: "Add a node to the cluster (on a workstation)", ArgsUsage: "HOST",

@@ -14,7 +14,7 @@ import (
 )
 
 const siteHelp = "If the nodes are in several data centers, write HOST=SITE. A site's name has 1 to 32 lowercase letters, digits and inner hyphens. " +
-	"A host that was invited before keeps its site. See docs/operate/sites.md.\n\n"
+	"A host that was invited before keeps its site. Any other host needs =SITE if all members have a site. See docs/operate/sites.md.\n\n"
 
 // parseNewMember is parseMember for an address that may end with =SITE.
 func parseNewMember(text, role string) (member, error) {
@@ -46,6 +46,22 @@ func checkAllOrNoSites(nodes []member) error {
 	for _, m := range nodes {
 		if !m.hasSite() && slices.ContainsFunc(nodes, member.hasSite) {
 			return fmt.Errorf("%s has no site, but other nodes have one: write HOST=SITE for each node", m.Host)
+		}
+	}
+	return nil
+}
+
+// allHaveSites reports whether there are members, and each has a site.
+func allHaveSites(members []client.Member) bool {
+	return len(members) > 0 && !slices.ContainsFunc(members, func(m client.Member) bool { return m.Site == "" })
+}
+
+// checkNewSites returns an error if a new node would be the first member without a site. One such
+// member ends long leases at all sites.
+func checkNewSites(nodes []member, members []client.Member) error {
+	for _, m := range nodes {
+		if !m.hasSite() && allHaveSites(members) {
+			return fmt.Errorf("%s has no site, but all members have one, so no invitation was written: write HOST=SITE. `tumbler cluster sites` lists the sites", m.Host)
 		}
 	}
 	return nil

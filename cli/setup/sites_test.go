@@ -47,3 +47,14 @@ func TestOnlyTheSameMachineKeepsASite(t *testing.T) {
 		}
 	}
 }
+
+func TestANewNodeNeedsASiteIfAllMembersHaveOne(t *testing.T) {
+	for _, c := range []struct {
+		first, second, added string
+		refused              bool
+	}{{"a", "b", "", true}, {"a", "b", "c", false}, {"a", "", "", false}, {"", "", "", false}} {
+		if err := checkNewSites([]member{{Site: c.added}}, []client.Member{{Site: c.first}, {Site: c.second}}); (err != nil) != c.refused {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}

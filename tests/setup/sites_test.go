@@ -45,7 +45,9 @@ func TestInvitationsWithSites(t *testing.T) {
 	s.run(initialize)
 	s.run(policy)
 
-	s.run("tumbler setup invite "+s.host(4), "node 4 has no site")
+	for _, command := range []string{"setup invite", "node add --detach", "node replace 2 --detach --with"} {
+		s.fail("tumbler "+command+" "+s.host(4), "has no site, but all members have one")
+	}
 	s.run("tumbler setup invite "+s.host(4)+"=north; setup d tumbler-cluster/node-4.invite", "localhost=north")
 	s.fail("tumbler node add --detach "+s.host(4)+"=south", "if site east is lost")
 	s.fail("setup d tumbler-cluster/node-4.invite", "the invitation is for site south")
