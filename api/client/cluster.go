@@ -53,7 +53,8 @@ type Member struct {
 	// RoundTripSeconds is the round trip from the answering node. It is 0 if it is unknown, or the
 	// answering node has no site.
 	RoundTripSeconds float64 `json:"round_trip_seconds,omitempty"`
-	// TimingProblem says why the leases or timeouts of a node with a site do not fit its round trips.
+	// TimingProblem says why the leases or timeouts of a node with a site do not fit its round
+	// trips.
 	TimingProblem string `json:"timing_problem,omitempty"`
 }
 

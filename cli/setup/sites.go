@@ -68,8 +68,8 @@ func checkNewSites(nodes []member, members []client.Member) error {
 }
 
 // keepSites gives each node without a site the one that its address had before. Another machine
-// never inherits a site: it may be elsewhere, and the cluster would then count on a second site that
-// does not exist. members are those of the running cluster, which knows of later changes.
+// never inherits a site: it may be elsewhere, and the cluster would then count on a second site
+// that does not exist. members are those of the running cluster, which knows of later changes.
 func (d *directory) keepSites(nodes []member, members []client.Member) {
 	for o := range d.Nodes {
 		old := &d.Nodes[o]

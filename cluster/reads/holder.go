@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// renewAfter is the age of a short lease at which a read asks for the next one. So a node without readers
-// soon has none, unless KeepLease runs.
+// renewAfter is the age of a short lease at which a read asks for the next one. So a node without
+// readers soon has none, unless KeepLease runs.
 const renewAfter = LeaseTime / 3
 
 // holder is what a node knows about its own lease.

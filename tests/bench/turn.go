@@ -90,7 +90,8 @@ func (p *program) turn(ctx context.Context) (f figures, err error) {
 	return f, err
 }
 
-// waitUntilQuiet waits until the stores have no more work, but at most for manykeys.RetirementTimeout.
+// waitUntilQuiet waits until the stores have no more work, but at most for
+// manykeys.RetirementTimeout.
 func (p *program) waitUntilQuiet(ctx context.Context) error {
 	const quiet = 0.4 // processors. An idle cluster takes less, and a compaction more
 	for began := time.Now(); time.Since(began) < manykeys.RetirementTimeout; {

@@ -144,9 +144,9 @@ func (h *history) size() (calls, open int) {
 	return h.count, h.unanswered
 }
 
-// findViolations returns the keys whose history is not linearizable. For each other key it keeps only
-// the calls that have changed it, unless the outcome of a call is unknown. No client may make calls
-// while findViolations runs.
+// findViolations returns the keys whose history is not linearizable. For each other key it keeps
+// only the calls that have changed it, unless the outcome of a call is unknown. No client may make
+// calls while findViolations runs.
 func (h *history) findViolations() (wrong []string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

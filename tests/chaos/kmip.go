@@ -126,8 +126,8 @@ func (c *kmipCaller) rotateRootKey(ctx context.Context) error {
 }
 
 // do does one operation. The error wraps errInvariant unless the node is down or cannot reach the
-// cluster, or the test has filled a disk or cut a link. It also does if the node rejects the operation because of
-// a rotation, under any policy.
+// cluster, or the test has filled a disk or cut a link. It also does if the node rejects the
+// operation because of a rotation, under any policy.
 func (c *kmipCaller) do(operation store.Operation, payload ...ttlv.Item) (ttlv.Item, error) {
 	if c.conn == nil {
 		conn, err := tls.DialWithDialer(&net.Dialer{Timeout: callTimeout}, "tcp", c.address, c.tls)

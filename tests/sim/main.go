@@ -10,8 +10,8 @@
 // compares the cluster with what clients wrote (clients.go, vaults.go) and what crypto units signed
 // (history.go). In the end all faults stop, and every order must end (fault_free.go).
 //
-// From seed 1,000,000,000 on, clusters have two sites whose link fails (sites.go). At random moments
-// a site takes over, on copies of its disks (site_loss.go).
+// From seed 1,000,000,000 on, clusters have two sites whose link fails (sites.go). At random
+// moments a site takes over, on copies of its disks (site_loss.go).
 //
 // The seed and the list of events determine the whole run. If a check fails, the program removes
 // the events that the failure does not need, and writes the others to a file (replay.go). The flag

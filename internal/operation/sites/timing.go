@@ -6,10 +6,11 @@ import (
 )
 
 const (
-	// maxRoundTrip is the longest round trip at which a node renews a long lease before it ends, and
-	// gossip gets its answers in time.
+	// maxRoundTrip is the longest round trip at which a node renews a long lease before it ends,
+	// and gossip gets its answers in time.
 	maxRoundTrip = 250 * time.Millisecond
-	// tripsPerHeartbeat leaves time to send a lost packet again before a follower starts an election.
+	// tripsPerHeartbeat leaves time to send a lost packet again before a follower starts an
+	// election.
 	tripsPerHeartbeat = 4
 )
 
