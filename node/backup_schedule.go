@@ -44,6 +44,7 @@ func (n *Node) newBackupSchedule() *schedule.Schedule {
 	backend := scheduleBackend{
 		number: n.config.Number, unit: n.unit, store: n.store, replica: n.replica, caughtUp: &n.caughtUp,
 		damaged: &n.damaged, beginOwnCall: n.beginOwnCall, maker: n.backupMaker, newOpener: newOpener,
+		takeover: &n.takeover,
 	}
 	return schedule.New(schedule.Config{
 		Every: b.Every, Keep: b.Keep, Dir: b.To, MinFree: n.config.Disk.minFreeBytes() + n.config.Disk.reserveBytes(),
@@ -127,6 +128,7 @@ type scheduleBackend struct {
 	damaged      *damagedBlobs
 	beginOwnCall func(action, name string) *audit.Call
 	maker        *backupMaker
+	takeover     *siteTakeover
 	newOpener    func() (*sealing.Sealer, error) // see Node.newBackupOpener
 }
 
@@ -159,7 +161,8 @@ func (s scheduleBackend) NeededIndex() uint64 {
 		return 0
 	}
 	defer view.Close()
-	return view.Cluster().BackupNeeded
+	// In a takeover the unit keeps its identity, so its earlier backups would delay the next one.
+	return max(view.Cluster().BackupNeeded, s.takeover.firstIndex(view.Cluster().Incarnation))
 }
 
 func (s scheduleBackend) HasNewKeys(index uint64) bool {

@@ -126,6 +126,11 @@ func Run(ctx context.Context, config Config) error {
 		if err := runOnce(ctx, config, log, hangup); !errors.Is(err, errRestart) {
 			return err
 		}
+		if next, err := config.forRestart(); err != nil { // the file has changed since its check
+			log.Warn("the node starts again with its previous configuration", "error", firstLine(err))
+		} else {
+			config = next
+		}
 	}
 	return nil
 }

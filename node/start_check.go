@@ -34,11 +34,13 @@ const (
 type startCheck struct {
 	running Config
 	unit    *cryptounit.Unit
-	wake    chan struct{} // has an element if an operator has asked for a check
+	wake    chan struct{}   // has an element if an operator has asked for a check
+	asked   chan chan error // see checkRestart
 
 	reported atomic.Pointer[string]
 	failures int        // checks in a row that have found a problem
 	opened   openResult // the last one
+	found    error      // by the last check
 }
 
 // openResult is the result of opening the unit's file. The check keeps it for a while, so that it
@@ -50,7 +52,7 @@ type openResult struct {
 }
 
 func newStartCheck(running Config, unit *cryptounit.Unit) *startCheck {
-	return &startCheck{running: running, unit: unit, wake: make(chan struct{}, 1)}
+	return &startCheck{running: running, unit: unit, wake: make(chan struct{}, 1), asked: make(chan chan error)}
 }
 
 // problem returns why the node could not start again, or "".
@@ -69,10 +71,33 @@ func (s *startCheck) requestCheck() {
 	}
 }
 
+var errNoResponse = errors.New("its files, its device or its transit engine do not respond: check their disks")
+
+// checkRestart returns why the node could not start again in this process now. It uses no earlier
+// result. It lets run make the check, since two open logins would count as a wrong PIN (rule 87).
+func (s *startCheck) checkRestart(timeout time.Duration) error {
+	result, late := make(chan error, 1), time.After(timeout)
+	select {
+	case s.asked <- result:
+	case <-late:
+		return errNoResponse
+	}
+	select {
+	case err := <-result:
+		if err == nil {
+			_, err = s.running.forRestart()
+		}
+		return err
+	case <-late:
+		return errNoResponse
+	}
+}
+
 // check updates problem. A problem counts when two checks in a row have found one, because a check
 // can fall between two files that are being renewed, or into a restart of the transit engine.
 func (s *startCheck) check(now time.Time) {
-	switch isNew, err := s.rehearse(now); {
+	isNew, err := s.rehearse(now)
+	switch s.found = err; {
 	case err == nil:
 		s.failures = 0
 		s.reported.Store(nil)
@@ -128,6 +153,20 @@ func (c Config) reload() (Config, error) {
 		return c, nil
 	}
 	return LoadConfig(c.file)
+}
+
+// forRestart is reload for errRestart. The flags stay, and so must all that a takeover relies on.
+func (c Config) forRestart() (Config, error) {
+	next, err := c.reload()
+	if err != nil {
+		return c, err
+	}
+	if next.DataDir != c.DataDir || next.Site != c.Site || next.clusterAddress() != c.clusterAddress() ||
+		next.Listen.Host != c.Listen.Host || next.Listen.API != c.Listen.API {
+		return c, fmt.Errorf("data_dir, site or listen has changed in %s: change it back, or restart the node first", c.file)
+	}
+	next.Maintenance, next.AcceptCopy = c.Maintenance, c.AcceptCopy
+	return next, nil
 }
 
 // checkNextStart checks what a start needs besides the unit's file.
@@ -188,15 +227,21 @@ func (c Config) checkUnitFile(sealer *sealing.Sealer, unit *cryptounit.Unit) err
 func (s *startCheck) run(ctx context.Context, log hclog.Logger) {
 	logged := ""
 	for {
+		var result chan error
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(startCheckInterval):
+		case result = <-s.asked:
+			s.opened = openResult{}
 		case <-s.wake:
 			s.opened = openResult{}
 		}
 		if !s.checkUntil(ctx, startCheckTimeout) {
 			return
+		}
+		if result != nil {
+			result <- s.found
 		}
 		switch problem := s.problem(); {
 		case problem == logged:
@@ -224,7 +269,7 @@ func (s *startCheck) checkUntil(ctx context.Context, timeout time.Duration) bool
 		case <-ctx.Done():
 			return false
 		case <-late:
-			s.reported.Store(new("its files, its device or its transit engine do not respond: check their disks"))
+			s.reported.Store(new(errNoResponse.Error()))
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/stretchr/testify/require"
 
 	"tumbler/cryptounit"
@@ -147,6 +148,27 @@ func TestTheStartCheckSparesTheTransitEngine(t *testing.T) {
 	require.NotEmpty(t, pass(startCheckInterval))
 	f.write("token", "renewed")
 	require.Empty(t, pass(startCheckInterval), "a new token counts at once")
+
+	t.Log("A takeover trusts no earlier result.")
+	require.ErrorIs(t, f.checkRestart(time.Millisecond), errNoResponse)
+	go f.run(t.Context(), hclog.NewNullLogger())
+	require.NoError(t, f.checkRestart(time.Minute))
+	accepted.Store("lost")
+	require.ErrorContains(t, f.checkRestart(time.Minute), "permission denied")
+}
+
+func TestARestartReadsTheFileAndKeepsTheFlags(t *testing.T) {
+	t.Parallel()
+	f := newStartFixture(t, "{key_file: sealing.key}")
+	f.running.AcceptCopy = true
+	f.write("node.yaml", strings.Replace(f.read("node.yaml"), "sealing.key", "moved.key", 1))
+	next, err := f.running.forRestart()
+	require.NoError(t, err)
+	require.Equal(t, f.path("moved.key"), next.Sealing.KeyFile)
+	require.True(t, next.AcceptCopy)
+	f.write("node.yaml", strings.Replace(f.read("node.yaml"), "data_dir: data", "data_dir: copy", 1))
+	_, err = f.running.forRestart()
+	require.ErrorContains(t, err, "restart the node first")
 }
 
 func TestAStartCheckThatHangsIsAProblemAndLetsTheNodeStop(t *testing.T) {

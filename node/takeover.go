@@ -23,7 +23,8 @@ var errRestart = errors.New("the node starts again for a takeover")
 // order, takeover_steps.go carries it out, and takeover_notice.go stops the old nodes.
 type siteTakeover struct {
 	*Node
-	dir takeover.Dir
+	dir     takeover.Dir
+	earlier []*takeover.Done // the takeovers before this start, the oldest first
 
 	mu         sync.Mutex // held while the stored plan changes
 	restarting bool       // the stored plan is for the next start
@@ -48,9 +49,10 @@ func (t *siteTakeover) open(n *Node) error {
 	if err != nil {
 		return fmt.Errorf("continuing the takeover: %w", err)
 	}
-	done, err := t.dir.Done()
 	t.plan.Store(plan)
-	t.done.Store(done)
+	if t.earlier, err = t.dir.Done(); len(t.earlier) > 0 {
+		t.done.Store(t.earlier[len(t.earlier)-1])
+	}
 	return cmp.Or(t.checkNotEnded(), err)
 }
 
@@ -68,6 +70,15 @@ func (t *siteTakeover) progress() string {
 		return ""
 	}
 	return "the node's site is taking over: " + cmp.Or(loadText(&t.problem), loadText(&t.waitsFor), "reading the files of the old cluster")
+}
+
+// firstIndex returns a log index that only backups from after the takeover reach, or 0 if the node
+// did not come into this incarnation by a takeover.
+func (t *siteTakeover) firstIndex(incarnation uint32) uint64 {
+	if done := t.done.Load(); done != nil && done.Result.Incarnation == uint64(incarnation) {
+		return done.Result.Index + 1
+	}
+	return 0
 }
 
 func (t *siteTakeover) hasState() bool { return t.store.FeatureLevel() != 0 }
@@ -158,6 +169,10 @@ func (t *siteTakeover) newPlan(signed *order.SignedOrder, o *order.Order) (*take
 	if err := t.unit.CheckTakeOver(*signed); err != nil {
 		return nil, err
 	}
+	// The transit engine or the token may have been lost with the other site.
+	if err := t.startCheck.checkRestart(restartCheckTimeout); err != nil {
+		return nil, fmt.Errorf("it could not start again, so keep it running, and see docs/operate/takeover.md: %s", firstLine(err))
+	}
 	switch leader, hasLeader := t.cluster.Leader(); {
 	case hasLeader:
 		return nil, fmt.Errorf("its cluster works, and has node %d as its leader", leader)
@@ -174,8 +189,9 @@ func (t *siteTakeover) newPlan(signed *order.SignedOrder, o *order.Order) (*take
 	if earlier == nil || t.hasState() {
 		return t.planToLeave(o)
 	}
+	// The order may continue a cluster that this node has not joined yet: takeover.Newest decides.
 	_, replaced, err := takeover.Decode(earlier.Order)
-	if err != nil || o.Incarnation != replaced.Incarnation || o.Subject.Incarnation <= replaced.Subject.Incarnation {
+	if err != nil || o.Subject.Incarnation <= replaced.Subject.Incarnation {
 		return nil, cmp.Or(err, takeover.ErrOutdated)
 	}
 	return &takeover.Plan{Step: takeover.StepRepeat, Kept: earlier.Kept, Pattern: earlier.Pattern, Revoked: earlier.Revoked}, nil

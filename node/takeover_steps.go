@@ -21,11 +21,15 @@ import (
 const (
 	takeoverPollInterval  = 200 * time.Millisecond // between two questions to the nodes of the site
 	takeoverCallTimeout   = 10 * time.Second
+	restartCheckTimeout   = 20 * time.Second
 	takeoverTokenLifetime = 7 * 24 * time.Hour
 )
 
-// run carries out the plan, if there is one, and then offers the notice to the old nodes.
+// run carries out the plan, if there is one, and offers all notices to the old nodes.
 func (t *siteTakeover) run(ctx context.Context) {
+	for _, done := range t.earlier {
+		t.offerNotice(ctx, done)
+	}
 	backoff := retry.Backoff{First: time.Second, Longest: 30 * time.Second}
 	for attempt := 1; t.plan.Load() != nil; attempt++ {
 		err := t.carryOut(ctx, t.plan.Load())
@@ -41,7 +45,7 @@ func (t *siteTakeover) run(ctx context.Context) {
 			retry.Sleep(ctx, backoff.Pause(attempt))
 		}
 	}
-	if done := t.done.Load(); done != nil {
+	if done := t.done.Load(); done != nil && !slices.Contains(t.earlier, done) {
 		t.offerNotice(ctx, done)
 	}
 	t.watchKept(ctx)
@@ -92,6 +96,9 @@ func (t *siteTakeover) carryOut(ctx context.Context, plan *takeover.Plan) error 
 		return err
 	}
 	defer func() { _ = rescued.Close() }() // it is a copy
+	if err := t.unlessRestarting(rescued.Pin); err != nil {
+		return err
+	}
 	share := rescued.Share
 	if share.TokenID, share.TokenHash, err = admin.ParseToken(plan.Token); err != nil {
 		return err

@@ -19,8 +19,14 @@ import (
 // and 5 are recovery nodes.
 func newTwoSites(t *testing.T) *harness.Cluster {
 	t.Helper()
-	return harness.NewCluster(t, 3, 2, func(c *harness.Cluster) {
-		for i, site := range "aabab" {
+	return newAtSites(t, "aabab")
+}
+
+// newAtSites returns a cluster with a node for each letter. The last two are recovery nodes.
+func newAtSites(t *testing.T, sites string) *harness.Cluster {
+	t.Helper()
+	return harness.NewCluster(t, len(sites)-2, 2, func(c *harness.Cluster) {
+		for i, site := range sites {
 			name := fmt.Sprintf("node-%d/node.yaml", i+1)
 			c.ReplaceFile(name, fmt.Sprintf("%s\nsite: %c\n", c.ReadFile(name), site))
 		}
@@ -140,7 +146,7 @@ func TestATakeoverAfterACutoverSurvivesACrashAtEachStep(t *testing.T) {
 	startWithoutMajority(c, 3)
 
 	// Each node dies at one of its points after the other.
-	leave := strings.Fields("after-takeover-file after-takeover-unit-copy after-takeover-move after-takeover-move after-takeover-file")
+	leave := strings.Fields("after-takeover-file after-takeover-unit-copy after-takeover-move after-takeover-move after-takeover-file after-takeover-file")
 	points := map[uint32][]string{
 		3: slices.Concat(leave, strings.Fields("after-takeover-file after-join-plan after-takeover-removal")),
 		5: slices.Concat(leave, strings.Fields("takeover-restore after-takeover-log after-takeover-file after-takeover-removal "+
@@ -196,4 +202,104 @@ func TestATakeoverIsRepeatedWithoutANodeThatFails(t *testing.T) {
 	keys.MustUnwrapAll()
 	c.StartWithoutWaiting(5)
 	c.MustExitWithMessage(5, "before-takeover-2")
+}
+
+// takeOverUntil lets a takeover run until the last node of the site dies at a failpoint.
+func takeOverUntil(t *testing.T, c *harness.Cluster, last uint32, point string) {
+	t.Helper()
+	hasDied := func() (bool, string) { return !c.Node(last).Running(), "it runs" }
+	c.MayEnd(last)
+	c.ReplaceFile(fmt.Sprintf("node-%d/points/after-takeover-file", last), "kill 1")
+	mustNotTake(t, c, "The takeover is not finished", takeOver()...)
+	c.WaitFor("the node to die with the order", hasDied)
+	c.ReplaceFile(fmt.Sprintf("node-%d/points/%s", last, point), "kill 1")
+	c.StartWithoutWaiting(last)
+	c.MayEnd(last)
+	c.WaitFor("the node to die at "+point, hasDied)
+}
+
+func TestASecondTakeoverIncludesANodeThatHadNotJoined(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newAtSites(t, "aabbab")
+	keys := c.MustCreateKeys(2)
+	c.Stop(6)
+	require.NoError(t, keys.Add("not-on-node-6"))
+	c.Kill(1, 2, 5)
+	startWithoutMajority(c, 6)
+	takeOverUntil(t, c, 6, "before-join-plan")
+	waitForTakeover := func(n uint32, holds func(client.TakeoverStatus) bool) {
+		c.WaitFor("the next step of the takeover", func() (bool, string) {
+			s, err := c.Admin(n).TakeoverStatus(t.Context())
+			return err == nil && holds(s), fmt.Sprint(s.Progress, err)
+		})
+	}
+	for _, n := range []uint32{3, 4} {
+		waitForTakeover(n, func(s client.TakeoverStatus) bool { return s.Done != nil && s.Progress == "" })
+	}
+	c.Kill(3)
+	waitForTakeover(4, func(s client.TakeoverStatus) bool { return s.Leader == 0 })
+	startWithoutMajority(c, 6)
+	waitForTakeover(6, func(s client.TakeoverStatus) bool { return s.Draft != nil })
+	require.Contains(t, c.MustRun(takeOver("--without", "3")...), "incarnation 3")
+	keys.MustUnwrapAll()
+	c.MustRun("tke", "auto-mk-rotate", "--yes")
+	for _, n := range []uint32{1, 3} {
+		c.StartWithoutWaiting(n)
+		c.MustExitWithMessage(n, "another site has taken over")
+	}
+}
+
+func TestATakeoverThatLosesItsCutoverIsRestoredFromTheOldFiles(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newTwoSites(t)
+	keys := c.MustCreateKeys(2)
+	c.StartRotation("--hold")
+	c.WaitRotationState(client.StateRewrapped)
+	c.Stop(3)
+	c.MustRun("tke", "rotation", "activate", "--keynum", "1", "--order", c.Path("activate.order"))
+	c.MustRun("tke", "order", "submit", c.Path("activate.order"))
+	c.WaitRotation(5, "the cutover", func(s client.RotationStatus) bool { return s.State == client.StateActivating })
+	c.Kill(1, 2, 4)
+	startWithoutMajority(c, 3)
+	takeOverUntil(t, c, 5, "takeover-restore")
+	mustNotTake(t, c, "--unit-file before-takeover-N/unit/unit.sealed", takeOver("--without", "5")...)
+
+	c.Stop(3)
+	require.NoError(t, os.Rename(c.Node(3).DataDir(), c.Path("kept")))
+	c.MustRun("cluster", "backup", "save", "--data-dir", c.Path("kept/before-takeover-2"), c.Path("kept.tumbler"))
+	c.MustRun("cluster", "backup", "restore", c.Path("kept.tumbler"), "--config", c.Node(3).Path("node.yaml"), "--lost", "--yes",
+		"--unit-file", c.Path("kept/before-takeover-2/unit/unit.sealed"))
+	c.Start(3)
+	keys.MustUnwrapAll()
+}
+
+func TestATakeoverBearsAMovedKeyAndHarmlessDamageAndIsBackedUp(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newAtSites(t, "baa")
+	keys := c.MustCreateKeys(2)
+	c.Stop(1)
+	config := fmt.Sprintf("%s\nbackup: {every: 24h, keep: 1, to: %q}\n", c.ReadFile("node-1/node.yaml"), c.Path("backups"))
+	c.ReplaceFile("node-1/node.yaml", config)
+	c.Start(1)
+	waitForOneBackup := func(incarnation int) {
+		c.WaitFor("a backup, and none of another incarnation", func() (bool, string) {
+			list := c.MustRun("cluster", "backup", "list", "--output", "json")
+			count := strings.Count(list, fmt.Sprintf(`"incarnation": %d`, incarnation))
+			return count > 0 && count == strings.Count(list, `"incarnation"`), list
+		})
+	}
+	waitForOneBackup(1)
+	c.Kill(2, 3)
+	require.NoError(t, os.Rename(c.Node(1).Path("sealing.key"), c.Node(1).Path("moved.key")))
+	mustNotTake(t, c, "could not start again", takeOver()...)
+	c.ReplaceFile("node-1/node.yaml", strings.ReplaceAll(config, "sealing.key", "moved.key"))
+	setAside := filepath.Join(c.Node(1).DataDir(), "raft", "set-aside")
+	require.NoError(t, os.RemoveAll(setAside))
+	require.NoError(t, os.WriteFile(setAside, nil, 0o600))
+	require.Contains(t, c.MustRun(takeOver()...), "node 1 has damaged files")
+	keys.MustUnwrapAll()
+	waitForOneBackup(2)
 }

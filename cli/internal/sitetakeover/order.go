@@ -208,6 +208,11 @@ func (s site) fitToUnits(o *order.Order) error {
 		case !r.CurrentPattern.IsZero() && n.Accepted == nil:
 			// After a power failure, the store can lack a cutover that the rescue finds in the log.
 			o.CurrentPattern, hasKey = r.CurrentPattern, true
+		case !r.CurrentPattern.IsZero() && report.Incarnation > o.Incarnation:
+			return fmt.Errorf("crypto unit %d has activated master key %v for a state that is lost, and the remaining state needs %v. "+
+				"Delete nothing: before-takeover-N in the node's data_dir has that state and its key. "+
+				"Save it with `tumbler cluster backup save --data-dir`, and restore that with "+
+				"`--unit-file before-takeover-N/unit/unit.sealed`: see docs/operate/takeover.md", u.Number, r.CurrentPattern, inState)
 		}
 	}
 	if !hasKey {

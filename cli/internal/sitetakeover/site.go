@@ -102,7 +102,7 @@ func (s site) newest() (best node, newest *order.Order, _ error) {
 		draft, err := takeover.DecodeDraft(s[number].Draft)
 		if err != nil {
 			problem = s[number].cannotTakePart(err)
-		} else if newest == nil || cmp.Or(cmp.Compare(draft.Incarnation, newest.Incarnation), cmp.Compare(draft.Takeover.Index, newest.Takeover.Index)) > 0 {
+		} else if newest == nil || takeover.CompareStates(draft, newest) > 0 {
 			best, newest = s[number], draft
 		}
 	}

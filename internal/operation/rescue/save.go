@@ -50,6 +50,8 @@ type Source struct {
 type State struct {
 	Dir    string // a checkpoint, with commandsDir
 	Rescue backup.Rescue
+	// IsComplete says that the state has all that the node knew to be committed, despite any problem.
+	IsComplete bool
 }
 
 // CopyStoreOf returns a Source.CopyStore for the directory of a stopped node's store.
@@ -78,6 +80,7 @@ type maker struct {
 	holes         *fsm.Salvaged // nil: the store has none
 	committed     []*raft.Log   // see Unpacked
 	lastCommitted uint64        // as far as the log shows
+	isLogIntact   bool
 }
 
 // Make writes the state of a rescue below scratch, an empty directory that the caller must remove.
@@ -104,6 +107,7 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 			return State{}, err
 		}
 	}
+	isComplete := m.isComplete(beforeLog.rescue.LastIndex)
 	setAside, err := storage.ReadCommands(filepath.Join(m.RaftDir, storage.SetAsideDir))
 	m.noteProblem(err)
 	m.rescue.LastIndex = max(m.rescue.LastIndex, m.store.AppliedIndex())
@@ -119,9 +123,21 @@ func Make(ctx context.Context, source Source, scratch string) (_ State, err erro
 			return State{}, fmt.Errorf("copying the store without its deleted keys: %w", err)
 		}
 	}
-	return State{dir, m.rescue}, errors.Join(storage.WriteCommands(filepath.Join(dir, commandsDir), m.commands),
+	return State{dir, m.rescue, isComplete}, errors.Join(storage.WriteCommands(filepath.Join(dir, commandsDir), m.commands),
 		storage.WriteCommands(filepath.Join(dir, commandsDir, committedDir), m.committed),
 		storage.WriteCommands(filepath.Join(dir, commandsDir, storage.SetAsideDir), setAside))
+}
+
+// isComplete returns State.IsComplete. inSnapshot is the index of the newest snapshot.
+func (m *maker) isComplete(inSnapshot uint64) bool {
+	switch applied := m.store.AppliedIndex(); {
+	case applied == 0 || m.rescue.HasHoles:
+		return false
+	case m.isLogIntact: // but a damaged snapshot may have replaced the log
+		return len(m.rescue.Problems) == 0 || applied >= inSnapshot
+	default:
+		return m.noted != 0 && applied >= max(m.noted, m.lastCommitted, inSnapshot)
+	}
 }
 
 // addLog adds the log to the state, and reports whether nothing is missing between them. damage is
@@ -130,7 +146,7 @@ func (m *maker) addLog(damage error) (isWhole bool) {
 	if damage == nil {
 		damage = salvage.WithoutCrash(m.readLog)
 	}
-	if damage != nil {
+	if m.isLogIntact = damage == nil; damage != nil {
 		m.noteProblem(damage)
 		if err := m.searchLog(); !errors.Is(err, fs.ErrNotExist) {
 			m.noteProblem(err)

@@ -122,12 +122,13 @@ func TestARescueAppliesWhatIsCommittedAndKeepsTheRest(t *testing.T) {
 		"the snapshot is damaged": {
 			disk{store: withA, snapshot: withB, snapshotEnd: b, log: all, committed: d, afterWriting: invert("raft/snapshots/*/checkpoint/*.sst", 1)}, "abcd,,", "snapshot", true,
 		},
-		"only the log is left":        {disk{log: log{b, c, d}, committed: d}, ",bcd,", "entries 1 to", false},
-		"the log begins too late":     {disk{store: withA, log: log{c, d}, committed: d}, "a,cd,", "are missing", false},
-		"the log ends too early":      {disk{store: withA, log: log{a, b, c}, committed: d}, "ab,c,", "the log ends at", false},
-		"an entry is damaged":         {disk{store: withA, log: log{a, b, damaged(c), d}, committed: d}, "ab,d,", fmt.Sprint("entry ", c.Index), false},
-		"Bolt cannot open the log":    {disk{store: withA, log: all, afterWriting: invert("raft/"+storage.LogFileName, 2*os.Getpagesize())}, "a,bcd,", storage.LogFileName, false},
-		"the file of the log is gone": {disk{store: withB, setAside: log{c}, afterWriting: removeLog}, "ab,,c", storage.LogFileName, false},
+		"an unconfirmed entry is damaged": {disk{store: withA, log: log{a, b, c, damaged(d)}, committed: c}, "abc,,", fmt.Sprint("entry ", d.Index), false},
+		"only the log is left":            {disk{log: log{b, c, d}, committed: d}, ",bcd,", "entries 1 to", false},
+		"the log begins too late":         {disk{store: withA, log: log{c, d}, committed: d}, "a,cd,", "are missing", false},
+		"the log ends too early":          {disk{store: withA, log: log{a, b, c}, committed: d}, "ab,c,", "the log ends at", false},
+		"an entry is damaged":             {disk{store: withA, log: log{a, b, damaged(c), d}, committed: d}, "ab,d,", fmt.Sprint("entry ", c.Index), false},
+		"Bolt cannot open the log":        {disk{store: withA, log: all, afterWriting: invert("raft/"+storage.LogFileName, 2*os.Getpagesize())}, "a,bcd,", storage.LogFileName, false},
+		"the file of the log is gone":     {disk{store: withB, setAside: log{c}, afterWriting: removeLog}, "ab,,c", storage.LogFileName, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -140,6 +141,7 @@ func TestARescueAppliesWhatIsCommittedAndKeepsTheRest(t *testing.T) {
 			require.Equal(t, test.want, keysOf(state)+","+keysIn(state.Commands)+","+keysIn(state.SetAside), r.Problems)
 			require.Equal(t, []any{len(state.Commands), len(state.SetAside), keysOf(state) == ""}, []any{r.Unconfirmed, r.SetAside, r.NoState})
 			require.Equal(t, test.isWhole, r.LastEntryAt == appendedAt.Unix())
+			require.Equal(t, test.problem == "" || strings.HasPrefix(test.want, "abc"), saved.IsComplete)
 			problems := strings.ReplaceAll(strings.Join(r.Problems, "\n"), dir, "")
 			require.Equal(t, test.problem == "", problems == "", problems)
 			require.Contains(t, problems, test.problem)

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -21,7 +22,7 @@ import (
 // The files of a takeover in data_dir.
 const (
 	planFile    = "takeover-plan.json" // a Plan
-	doneFile    = "takeover-done.json" // a Done
+	doneFile    = "takeover-done.json" // a list of Done
 	endedFile   = "taken-over.json"    // the Notice that has stopped this node
 	workDir     = "takeover-work"      // copies of the old store, and the new log
 	keptPrefix  = "before-takeover-"
@@ -50,6 +51,8 @@ type Plan struct {
 	Kept    uint64      `json:"kept"`    // the number in the name of the directory with the old files
 	Pattern fsm.Pattern `json:"pattern"` // the current master key of the unit when the node left
 	Token   string      `json:"token"`   // the node's join token for the new cluster
+	// Index is that of the rescued state, once the node may have told it: see Rescued.Pin.
+	Index uint64 `json:"index,omitempty"`
 	// Revoked has the revoked certificates, which a node without a state would accept.
 	Revoked []fsm.Digest `json:"revoked,omitempty"`
 
@@ -111,11 +114,25 @@ func (d Dir) write(name string, value any) error {
 // SavePlan stores a plan for the next call of Prepare.
 func (d Dir) SavePlan(p *Plan) error { return d.write(planFile, p) }
 
-// SaveDone stores the result of Done.
-func (d Dir) SaveDone(done *Done) error { return d.write(doneFile, done) }
+// SaveDone adds a takeover to the result of Done. The earlier ones stay, since each notice stops
+// only the nodes that its own takeover has left behind.
+func (d Dir) SaveDone(done *Done) error {
+	all, err := d.Done()
+	if err != nil {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(other *Done) bool { return other.Result.Order == done.Result.Order })
+	return d.write(doneFile, append(all, done))
+}
 
-// Done returns the node's last takeover, or nil.
-func (d Dir) Done() (*Done, error) { return read[Done](d.path(doneFile)) }
+// Done returns the node's takeovers, the oldest first.
+func (d Dir) Done() ([]*Done, error) {
+	all, err := read[[]*Done](d.path(doneFile))
+	if all == nil {
+		return nil, err
+	}
+	return *all, nil
+}
 
 // SaveEnded stores the result of Ended.
 func (d Dir) SaveEnded(n Notice) error { return d.write(endedFile, n) }

@@ -1,6 +1,7 @@
 package takeover
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,6 +33,8 @@ type Share struct {
 	// Commands may have been committed. Omitted counts those that do not fit into a call.
 	Commands []Command `json:"commands,omitempty"`
 	Omitted  int       `json:"omitted,omitempty"`
+	// Problems names damaged files. The state has all that the node knew to be committed.
+	Problems []string `json:"problems,omitempty"`
 
 	Done *Done `json:"done,omitempty"` // if set, the new cluster exists, and all else is empty
 }
@@ -49,17 +52,27 @@ const (
 	maxListed       = 1000 // see client.TakeoverResult
 )
 
-// Newest returns the node that creates the new cluster: the first one with the newest state. That
-// state has every change that any of them has confirmed. shares are in the order of o's subject.
+// CompareStates returns a positive number if draft a describes a newer state than draft b.
+func CompareStates(a, b *order.Order) int {
+	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Takeover.Index, b.Takeover.Index))
+}
+
+// Newest returns the node that creates the new cluster: the first one with the newest state, if
+// possible with the master key. That state has every change that any of them has confirmed. The
+// choice is final once all units have applied o. shares are in the order of o's subject.
 func Newest(o *order.Order, shares []Share) (number uint32, _ error) {
 	var newest *order.Order
+	var newestHasKey bool
 	for i, share := range shares {
+		u := o.Subject.Units[i]
 		draft, err := DecodeDraft(share.Draft)
 		if err != nil {
-			return 0, fmt.Errorf("node %d: %w", o.Subject.Units[i].Number, err)
+			return 0, fmt.Errorf("node %d: %w", u.Number, err)
 		}
-		if newest == nil || draft.Takeover.Index > newest.Takeover.Index {
-			number, newest = o.Subject.Units[i].Number, draft
+		s, err := order.VerifyReport(share.Report, u.Number, u.Identity) // Notice.Verify rejects a bad one
+		hasKey := err == nil && s.Report.Registers.CurrentPattern == o.CurrentPattern
+		if newest == nil || CompareStates(draft, newest) > 0 || CompareStates(draft, newest) == 0 && hasKey && !newestHasKey {
+			number, newest, newestHasKey = u.Number, draft, hasKey
 		}
 	}
 	return number, CheckFits(o, newest)
@@ -83,8 +96,8 @@ type Rescued struct {
 	lastEntry time.Time // zero: unknown
 }
 
-// Rescue reads the files that the node has moved aside. It rejects damaged files, so every call
-// finds the same state, and the nodes agree on the newest. The caller must close the result.
+// Rescue reads the files that the node has moved aside. It returns an error if the state or the
+// committed log is incomplete. The caller must close the result.
 func (d Dir) Rescue(ctx context.Context, p *Plan, o *order.Order, featureLevel uint32) (*Rescued, error) {
 	scratch, unpacked, kept := d.path(workDir, "rescue"), d.path(workDir, "state"), KeptName(p.Kept)
 	if err := errors.Join(os.RemoveAll(d.path(workDir)), os.MkdirAll(scratch, 0o700), os.Mkdir(unpacked, 0o700)); err != nil {
@@ -97,15 +110,15 @@ func (d Dir) Rescue(ctx context.Context, p *Plan, o *order.Order, featureLevel u
 	if err != nil {
 		return nil, err
 	}
-	if len(made.Rescue.Problems) > 0 {
-		return nil, fmt.Errorf("cannot read all of %s: %s", d.path(kept), strings.Join(made.Rescue.Problems, "; "))
+	if !made.IsComplete {
+		return nil, fmt.Errorf("%s lacks committed changes, so leave this node out with --without, or see docs/operate/damaged-store.md: %s", d.path(kept), strings.Join(made.Rescue.Problems, "; "))
 	}
 	stream, _, err := storage.PackSnapshot(made.Dir)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = errors.Join(stream.Close(), os.RemoveAll(scratch)) }() // EndPlan tries again
-	r := &Rescued{dir: d}
+	r := &Rescued{dir: d, Share: Share{Problems: made.Rescue.Problems}}
 	if r.state, err = rescue.Unpack(stream, unpacked, featureLevel); err != nil {
 		return nil, err
 	}
@@ -116,6 +129,23 @@ func (d Dir) Rescue(ctx context.Context, p *Plan, o *order.Order, featureLevel u
 		return nil, errors.Join(err, r.Close())
 	}
 	return r, nil
+}
+
+// Pin stores in the plan how far the state reaches, or returns an error if an earlier rescue has
+// found another state. If a node gave two answers, two nodes could each create a cluster.
+func (r *Rescued) Pin() error {
+	p, err := read[Plan](r.dir.path(planFile))
+	switch index := r.state.AppliedIndex(); {
+	case p == nil:
+		return cmp.Or(err, fmt.Errorf("%s is missing", r.dir.path(planFile)))
+	case p.Index == 0:
+		p.Index = index
+		return r.dir.SavePlan(p)
+	case p.Index != index:
+		return fmt.Errorf("%s reached entry %d before, and now %d: check the disk, or leave this node out with --without",
+			r.dir.path(KeptName(p.Kept)), p.Index, index)
+	}
+	return nil
 }
 
 // Close closes the copy of the store.
@@ -187,8 +217,14 @@ func (r *Rescued) Restore(p *Plan, shares []Share, unit *cryptounit.Unit, addres
 func (r *Rescued) takeKeys(o *order.Order, shares []Share, unit *cryptounit.Unit, result *client.TakeoverResult) error {
 	for i, share := range shares {
 		number := o.Subject.Units[i].Number
+		for _, problem := range share.Problems {
+			result.Warnings = append(result.Warnings, fmt.Sprintf("node %d has damaged files, which may have had unconfirmed keys: %s", number, problem))
+		}
 		if number == result.FromNode {
 			continue
+		}
+		if draft, err := DecodeDraft(share.Draft); err == nil && draft.Incarnation < o.Incarnation {
+			continue // the previous takeover has taken these keys, and they may be deleted by now
 		}
 		for _, c := range share.Commands {
 			list := &r.state.Commands
@@ -204,7 +240,7 @@ func (r *Rescued) takeKeys(o *order.Order, shares []Share, unit *cryptounit.Unit
 	taker := rescue.Taker{Unit: unit}
 	err := taker.TakeAll(r.state, nil)
 	result.Taken, result.NotTaken = lines(taker.Report.Taken), append(result.NotTaken, lines(taker.Report.NotTaken)...)
-	result.Ignored, result.Warnings = lines(taker.Report.Ignored), lines(taker.Report.Warnings)
+	result.Ignored, result.Warnings = lines(taker.Report.Ignored), append(result.Warnings, lines(taker.Report.Warnings)...)
 	return err
 }
 

@@ -89,6 +89,15 @@ func TestTheNewestStateMustFitTheOrder(t *testing.T) {
 	}
 	require.EqualValues(t, 2, must(Newest(o, at(5, 6))))
 	require.EqualValues(t, 1, must(Newest(o, at(5, 5))))
+	joined := draftFor(c)
+	joined.Incarnation, joined.Subject.Incarnation = 2, 3
+	later := Share{Draft: &client.TakeoverDraft{Order: cryptounittest.Encode(joined)}}
+	require.EqualValues(t, 2, must(Newest(joined, append(at(9), later))), "the incarnation counts first")
+	tie := at(5, 5)
+	tie[1].Report = cryptounittest.Encode(new(must(c.Nodes[1].Unit.Report())))
+	require.EqualValues(t, 2, must(Newest(o, tie)), "only unit 2 shows the master key")
+	tie[0].Report = cryptounittest.Encode(new(must(c.Nodes[0].Unit.Report())))
+	require.EqualValues(t, 1, must(Newest(o, tie)))
 	_, err := Newest(o, at(4, 4))
 	require.ErrorIs(t, err, ErrOutdated, "the signers have seen a newer state")
 	o.Administrators[0]++
@@ -127,6 +136,24 @@ func TestATakeoverTakesTheKeysInTheLogOfAnotherNode(t *testing.T) {
 	defer view.Close()
 	must(view.KeyByAlias("late"))
 	require.Len(t, view.Units(), 2)
+}
+
+func TestEveryNoticeIsKeptOnce(t *testing.T) {
+	d := Dir(t.TempDir())
+	first, second := &Done{Result: client.TakeoverResult{Order: "1"}}, &Done{Result: client.TakeoverResult{Order: "2"}}
+	require.NoError(t, errors.Join(d.SaveDone(first), d.SaveDone(second), d.SaveDone(second)))
+	require.Equal(t, []*Done{first, second}, must(d.Done()))
+}
+
+func TestANodeTellsOfOnlyOneState(t *testing.T) {
+	c := testcluster.New(t, testcluster.Options{})
+	keys := c.Nodes[0].NewKMS(kms.Config{})
+	first := rescuedFrom(t, c.Nodes[1])
+	require.NoError(t, errors.Join(first.dir.SavePlan(&Plan{}), first.Pin(), first.Pin()))
+	must(keys.Create(t.Context(), c.SignIn(t.Context(), keys, c.APIKey), kms.NewKey{Name: "late"}))
+	second := rescuedFrom(t, c.Nodes[0])
+	second.dir = first.dir
+	require.ErrorContains(t, second.Pin(), "check the disk")
 }
 
 // FuzzDecode checks that an accepted order encodes to the same bytes, and has all addresses.
