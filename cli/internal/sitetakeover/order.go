@@ -23,7 +23,7 @@ import (
 
 const (
 	flagOthersAreOff = "others-are-off"
-	leaderPatience   = 5 * time.Second // a node needs a moment to notice that its leader is gone
+	leaderPatience   = 10 * time.Second // a node needs up to three heartbeat timeouts to notice that its leader is gone
 )
 
 // OthersAreOffFlag returns the flag that answers the question of ConfirmOthersAreOff.
