@@ -264,6 +264,9 @@ func (n *Node) openState() error {
 	if err != nil {
 		return errors.Join(err, store.Close())
 	}
+	if err := n.siteLink.CheckSite(n.config.Number, n.config.Site); err != nil { // after Open, which replays the log
+		return errors.Join(err, c.Close(), store.Close())
+	}
 	opened.Store(c)
 	n.siteLink.Attach(c.Reads())
 	n.clientLatency.RoundTrip = n.siteLink.RoundTrip

@@ -182,6 +182,16 @@ func TestAReadThatHasWaitedForTheRecordSeesIt(t *testing.T) {
 	require.True(t, view.Sites().RefusesChanges())
 }
 
+func TestANodeKeepsItsSiteWhileChangesWaitForASecond(t *testing.T) {
+	s := newTwoSites(t, fsm.SecondSitePreferred)
+	require.NoError(t, s.link.CheckSite(2, "a"))
+	require.NoError(t, s.link.CheckSite(9, "c"), "a new node")
+	require.ErrorContains(t, s.link.CheckSite(2, "aa"), `node 2 at site "a"`)
+	require.Error(t, s.link.CheckSite(2, ""))
+	s.SetSecondSite(fsm.SecondSiteOff)
+	require.NoError(t, s.link.CheckSite(2, "aa"))
+}
+
 func TestNothingWaitsWithoutAPolicy(t *testing.T) {
 	s := newTwoSites(t, fsm.SecondSiteOff)
 	index, _ := s.create(1)
