@@ -18,7 +18,7 @@ func TestTheSitesDocumentIsTrue(t *testing.T) {
 func TestTheTakeoverDocumentIsTrue(t *testing.T) {
 	level.CI(t)
 	harness.WithoutRaceDetector(t)
-	document.NewShell(t, 5, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/takeover.md", 17)
+	document.NewShell(t, 5, map[string]string{"bin/tumbler": ""}).RunDocument("../../docs/operate/takeover.md", 16)
 }
 
 // TestInvitationsWithSites sets up two sites, and invites an added, a replaced and a restored node.

@@ -50,7 +50,8 @@ type Source struct {
 type State struct {
 	Dir    string // a checkpoint, with commandsDir
 	Rescue backup.Rescue
-	// IsComplete says that the state has all that the node knew to be committed, despite any problem.
+	// IsComplete says that the state has all that the node knew to be committed, despite any
+	// problem.
 	IsComplete bool
 }
 
