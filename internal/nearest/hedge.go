@@ -51,8 +51,8 @@ type Answer[T any] struct {
 // unless another node has given a final answer before. No Send runs any more when it returns.
 //
 // Hedge must not add to an overload. So a node that serves or refuses other calls is not silent,
-// and no node is asked twice. Neither applies to a node without a leader: it may be cut off, or an
-// election may be running.
+// and a node is asked again only after a pause that doubles. Neither applies to a node without
+// a leader: it may be cut off, or an election may be running.
 func Hedge[T any](ctx context.Context, s *Nodes, first int, kind Kind, call Call[T]) Answer[T] {
 	own := Answer[T]{Node: first}
 	if len(s.nodes) == 1 {
@@ -77,7 +77,8 @@ func Hedge[T any](ctx context.Context, s *Nodes, first int, kind Kind, call Call
 			return
 		}
 		others := slices.DeleteFunc(s.Order(ctx), func(i int) bool { return i == first })
-		h := hedge{nodes: s, first: first, others: slices.Clone(others), kind: kind, isLeaderless: call.IsLeaderless}
+		h := hedge{nodes: s, first: first, others: slices.Clone(others), kind: kind, isLeaderless: call.IsLeaderless,
+			began: time.Now(), notBefore: map[int]time.Time{}}
 		other, _ = race(ctx, s, others, call, h.next, &running)
 		cancel(ErrUnreachable)
 	})
@@ -108,6 +109,8 @@ type hedge struct {
 	others       []int // the node that was asked last is at the end
 	kind         Kind
 	isLeaderless func(error) bool
+	began        time.Time
+	notBefore    map[int]time.Time // when each node may be asked again
 }
 
 // next is a chooser.
@@ -117,8 +120,10 @@ func (h *hedge) next(working []bool, problems []error) int {
 	if !h.nodes.isLost(h.first, h.kind) || h.kind == Long && mayAnswer {
 		return askNobody
 	}
+	now := time.Now()
 	for at, i := range h.others {
-		if !working[i] && (problems[i] == nil || h.isLeaderless(problems[i])) {
+		if !working[i] && (!now.Before(h.notBefore[i]) || h.isLeaderless(problems[i])) {
+			h.notBefore[i] = now.Add(2*patience + now.Sub(h.began))
 			h.others = append(slices.Delete(h.others, at, at+1), i)
 			return i
 		}

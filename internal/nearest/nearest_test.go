@@ -179,15 +179,27 @@ func TestARefusalIsASignOfLife(t *testing.T) {
 	}
 }
 
-func TestBusyNodesAreAskedOnce(t *testing.T) {
-	for _, fault := range []int32{hanging, vanished} {
+func TestANodeThatHasFailedOnceServesTheCall(t *testing.T) {
+	simulate(t, []time.Duration{1, 1}, func(t *testing.T, w *network) {
+		w.call(t, Quick)
+		w.state[0].Store(hanging)
+		w.state[1].Store(busy)
+		defer time.AfterFunc(2*time.Second, func() { w.state[1].Store(serving) }).Stop()
+		answer, took := w.call(t, Quick)
+		require.NoError(t, answer.Err)
+		require.Less(t, took, 4*time.Second)
+	})
+}
+
+func TestBusyNodesAreAskedSeldom(t *testing.T) {
+	for fault, calls := range map[int32]int32{hanging: 4, vanished: 1} { // in 30 s
 		simulate(t, []time.Duration{1, 1, 1}, func(t *testing.T, w *network) {
 			w.call(t, Quick)
 			w.state[0].Store(fault)
 			w.state[1].Store(busy)
 			w.state[2].Store(busy)
 			_, took := w.call(t, Quick)
-			require.Equal(t, []int32{1, 1}, []int32{w.calls[1].Load(), w.calls[2].Load()})
+			require.Equal(t, []int32{calls, calls}, []int32{w.calls[1].Load(), w.calls[2].Load()})
 			require.Equal(t, fault == vanished, took < 2*time.Second, "only an unreachable node is given up")
 		})
 	}
