@@ -13,7 +13,7 @@ import (
 // from the beginning, and Node.start those that need the current state.
 func (n *Node) buildJobs() {
 	space := &rewriteSpace{store: n.store, dataDir: n.config.DataDir}
-	n.startCheck = newStartCheck(n.config, n.unit)
+	n.startCheck = newStartCheck(n.config, n.unit, n.checkSite)
 	n.storeCheck = &storeCheck{
 		number: n.config.Number, log: n.log, store: n.store, cluster: n.cluster, peers: n.peers,
 		fail: n.fail,

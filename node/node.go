@@ -264,7 +264,7 @@ func (n *Node) openState() error {
 	if err != nil {
 		return errors.Join(err, store.Close())
 	}
-	if err := n.siteLink.CheckSite(n.config.Number, n.config.Site); err != nil { // after Open, which replays the log
+	if err := n.checkSite(n.config.Site); err != nil { // after Open, which replays the log
 		return errors.Join(err, c.Close(), store.Close())
 	}
 	opened.Store(c)

@@ -51,6 +51,11 @@ func (n *Node) handleConfirm(ctx context.Context, _ cluster.Peer, body []byte) (
 	return []byte(site), err
 }
 
+// checkSite returns an error if this node must not start at a site.
+func (n *Node) checkSite(site string) error {
+	return n.siteLink.CheckSite(n.config.Number, n.unit.Status().Identity, site)
+}
+
 // keepLease renews the read lease until ctx ends, if the configuration asks for that.
 func (n *Node) keepLease(ctx context.Context) {
 	if n.config.Reads == ReadsUnderKeptLease && n.config.Role == RoleOperational {

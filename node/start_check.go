@@ -32,10 +32,11 @@ const (
 // startCheck finds out whether a running node could start again. It reads everything anew, as a
 // start does. Only one goroutine at a time may call check. problem is safe for concurrent use.
 type startCheck struct {
-	running Config
-	unit    *cryptounit.Unit
-	wake    chan struct{}   // has an element if an operator has asked for a check
-	asked   chan chan error // see checkRestart
+	running   Config
+	unit      *cryptounit.Unit
+	checkSite func(site string) error
+	wake      chan struct{}   // has an element if an operator has asked for a check
+	asked     chan chan error // see checkRestart
 
 	reported atomic.Pointer[string]
 	failures int        // checks in a row that have found a problem
@@ -51,8 +52,8 @@ type openResult struct {
 	err    error
 }
 
-func newStartCheck(running Config, unit *cryptounit.Unit) *startCheck {
-	return &startCheck{running: running, unit: unit, wake: make(chan struct{}, 1), asked: make(chan chan error)}
+func newStartCheck(running Config, unit *cryptounit.Unit, checkSite func(string) error) *startCheck {
+	return &startCheck{running: running, unit: unit, checkSite: checkSite, wake: make(chan struct{}, 1), asked: make(chan chan error)}
 }
 
 // problem returns why the node could not start again, or "".
@@ -121,6 +122,9 @@ func (s *startCheck) rehearse(now time.Time) (isNew bool, _ error) {
 	next, err := s.running.reload()
 	if err == nil {
 		err = next.checkNextStart(s.running)
+	}
+	if err == nil && next.Site != s.running.Site {
+		err = s.checkSite(next.Site)
 	}
 	if err != nil {
 		s.opened = openResult{} // it says nothing about the repaired files

@@ -49,7 +49,7 @@ func newStartFixture(t *testing.T, sealing string) startFixture {
 	t.Cleanup(func() { require.NoError(t, unit.Close()) })
 	require.NoError(t, os.Mkdir(f.path("data/raft"), 0o700))
 	require.NoError(t, os.Mkdir(f.path("data/state"), 0o700))
-	f.startCheck = newStartCheck(config, unit)
+	f.startCheck = newStartCheck(config, unit, func(string) error { return nil })
 	return f
 }
 

@@ -25,7 +25,7 @@ func (c *testCluster) tryTakeover(n *node) error {
 	if err != nil {
 		return err
 	}
-	defer store.Close()
+	defer func() { _ = store.Close() }() // it is only a copy
 	for index := store.AppliedIndex() + 1; index <= n.highestIndex; index++ {
 		if err, failed := store.Apply(n.storedEntry(index)).(error); failed {
 			return violated(entriesApply, "the rescue of node %d failed at entry %d: %v", n.number, index, err)
@@ -43,7 +43,7 @@ func (c *testCluster) tryTakeover(n *node) error {
 	}
 	unit, restoration, err := n.restoreUnit(rescued)
 	if err == nil {
-		defer unit.Close()
+		defer func() { _ = unit.Close() }() // it is only a copy
 		err = store.ApplyRestoration(restoration)
 	}
 	if err != nil {

@@ -211,7 +211,7 @@ func (s site) fitToUnits(o *order.Order) error {
 		case !r.CurrentPattern.IsZero() && report.Incarnation > o.Incarnation:
 			return fmt.Errorf("crypto unit %d has activated master key %v for a state that is lost, and the remaining state needs %v. "+
 				"Delete nothing: before-takeover-N in the node's data_dir has that state and its key. "+
-				"Save it with `tumbler cluster backup save --data-dir`, and restore that with "+
+				"If another node has that key, use --without %[1]d. Otherwise save the directory with `tumbler cluster backup save --data-dir`, and restore that with "+
 				"`--unit-file before-takeover-N/unit/unit.sealed`: see docs/operate/takeover.md", u.Number, r.CurrentPattern, inState)
 		}
 	}

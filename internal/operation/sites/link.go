@@ -70,13 +70,13 @@ func (l *Link) Exist() bool {
 
 // CheckSite returns an error if a node would start at another site than its state records, while
 // changes wait for a second site. A misspelled name would count as that site (rule 122).
-func (l *Link) CheckSite(number uint32, site string) error {
+func (l *Link) CheckSite(number uint32, unit fsm.Identity, site string) error {
 	view, err := l.store.View()
 	if err != nil {
 		return err
 	}
 	defer view.Close()
-	if u, _ := view.Unit(number); u.Site != "" && u.Site != site && view.Sites().Policy.SecondSite != fsm.SecondSiteOff {
+	if u, _ := view.Unit(number); u.Identity == unit && u.Site != "" && u.Site != site && view.Sites().Policy.SecondSite != fsm.SecondSiteOff {
 		return fmt.Errorf("the configuration has site %q, but the cluster counts on node %d at site %q: correct it. "+
 			"To move the node, run `tumbler cluster sites set --second-site off` while it runs with its old site", site, number, u.Site)
 	}

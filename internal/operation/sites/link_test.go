@@ -184,12 +184,13 @@ func TestAReadThatHasWaitedForTheRecordSeesIt(t *testing.T) {
 
 func TestANodeKeepsItsSiteWhileChangesWaitForASecond(t *testing.T) {
 	s := newTwoSites(t, fsm.SecondSitePreferred)
-	require.NoError(t, s.link.CheckSite(2, "a"))
-	require.NoError(t, s.link.CheckSite(9, "c"), "a new node")
-	require.ErrorContains(t, s.link.CheckSite(2, "aa"), `node 2 at site "a"`)
-	require.Error(t, s.link.CheckSite(2, ""))
+	unit := s.Nodes[1].Unit.Status().Identity
+	require.NoError(t, s.link.CheckSite(2, unit, "a"))
+	require.NoError(t, s.link.CheckSite(2, fsm.Identity{1}, "c"), "its successor")
+	require.ErrorContains(t, s.link.CheckSite(2, unit, "aa"), `node 2 at site "a"`)
+	require.Error(t, s.link.CheckSite(2, unit, ""))
 	s.SetSecondSite(fsm.SecondSiteOff)
-	require.NoError(t, s.link.CheckSite(2, "aa"))
+	require.NoError(t, s.link.CheckSite(2, unit, "aa"))
 }
 
 func TestNothingWaitsWithoutAPolicy(t *testing.T) {
