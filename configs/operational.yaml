@@ -16,8 +16,8 @@ role: operational
 location: eu-de.zone-1.01.01
 
 # The nodes of one site can be lost together, as in a data center. Give all nodes a site, or none.
-# Up to 32 lowercase letters, digits and hyphens. See docs/operate/sites.md.
-# site: frankfurt
+# Up to 32 lowercase letters, digits and hyphens. See docs/operate/sites.md. Default: none.
+# site: frankfurt-1
 
 # The directory for all data of this node, and of no other. Its disk needs three times the size of
 # the key store.

@@ -65,6 +65,7 @@ func nodeCalls() []nodeCall {
 		{method: "x-feature-level"},
 		{method: "x-finalize-upgrade", body: number(2)},
 		{method: "x-peer-report"},
+		{method: "x-site-confirm", body: number(1)},
 		{method: "x-webhooks"},
 		{method: "x-kept-backups"},
 		{method: "x-sealing-check"},
