@@ -61,6 +61,7 @@ func findSite(ctx context.Context, c *ceremony.Ceremony, name string, wanted []o
 	}
 	begin(c.Admin.Addresses())
 	found := site{}
+	var elsewhere []node
 	var failures error
 	for count := 0; count < len(asked) && (len(wanted) == 0 || len(found.lacks(wanted)) > 0); count++ {
 		switch n := <-answers; {
@@ -71,11 +72,14 @@ func findSite(ctx context.Context, c *ceremony.Ceremony, name string, wanted []o
 				begin(n.Draft.APIAddresses)
 			}
 		case len(wanted) == 0:
-			command.PrintWarning(c.Streams.Err, "node %d is not at site %s, and is NOT OFF: it answers at %s", n.Node, name, n.address)
+			elsewhere = append(elsewhere, n)
 		}
 	}
 	if len(found) == 0 {
 		return nil, errors.Join(fmt.Errorf("no node of site %s answers: start them, or give the --address of one", name), failures)
+	}
+	for _, n := range elsewhere {
+		command.PrintWarning(c.Streams.Err, "node %d is not at site %s, and is NOT OFF: it answers at %s", n.Node, name, n.address)
 	}
 	return found, nil
 }
