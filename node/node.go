@@ -316,6 +316,7 @@ func (n *Node) newStatementSubmitter() *reconcile.StatementSubmitter {
 		Number: n.config.Number, Role: unitRole(n.config.Role), Unit: n.unit, Store: n.store, RaftLog: n.replica, Site: n.config.Site,
 		Location: n.config.Location, APIAddress: net.JoinHostPort(n.config.Listen.Advertise, strconv.Itoa(n.config.Listen.API)),
 		GuardLastKey: func(ctx context.Context, do func() error) error { return n.lastKeyGuard.erase(ctx, "", do) },
+		BeforeReport: n.checkSiteAgain,
 		OnFatal:      onFatal, Now: n.clock.Now, OnUnitError: n.handleUnitError, Logger: quiet.New(n.log.Named("unit"), quiet.Retries),
 	})
 }

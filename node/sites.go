@@ -56,6 +56,22 @@ func (n *Node) checkSite(site string) error {
 	return n.siteLink.CheckSite(n.config.Number, n.unit.Status().Identity, site)
 }
 
+// checkSiteAgain stops a starting node if the current state forbids its site. The policy may have
+// been set while the node was down.
+func (n *Node) checkSiteAgain(ctx context.Context) error {
+	if n.config.Site == "" || n.caughtUp.Load() {
+		return nil
+	}
+	if err := n.replica.requireLeader(ctx); err != nil {
+		return err
+	}
+	err := n.checkSite(n.config.Site)
+	if err != nil {
+		n.fail(err)
+	}
+	return err
+}
+
 // keepLease renews the read lease until ctx ends, if the configuration asks for that.
 func (n *Node) keepLease(ctx context.Context) {
 	if n.config.Reads == ReadsUnderKeptLease && n.config.Role == RoleOperational {

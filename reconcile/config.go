@@ -34,6 +34,8 @@ type Config struct {
 	Location, APIAddress string
 	// Site of the node becomes part of that record too, from fsm.SiteLevel on. It may be empty.
 	Site string
+	// BeforeReport may refuse to let the cluster record the unit's report and Site. It may be nil.
+	BeforeReport func(context.Context) error
 	// OnFatal is called with the reason why the node must stop.
 	OnFatal func(error)
 	// OnUnitError is called when the unit returns an error, for instance because it cannot write

@@ -109,6 +109,9 @@ func (s *StatementSubmitter) registerLocked(ctx context.Context) error {
 
 func (s *StatementSubmitter) proposeReport(ctx context.Context, report order.SignedStatement) error {
 	der, err := report.Encode()
+	if err == nil && s.config.BeforeReport != nil {
+		err = s.config.BeforeReport(ctx)
+	}
 	if err != nil {
 		return err
 	}

@@ -250,11 +250,21 @@ func mustJoinRestoredCluster(t *testing.T, c *harness.Cluster, keys *harness.Key
 func mustGenerateHeldKey(t *testing.T, c *harness.Cluster) []byte {
 	t.Helper()
 	var out wire.GenerateKeyResponse
-	aes := &wire.GenerateKeyRequest{Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_KEY_GEN")}, Template: wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32)})}
+	aes := &wire.GenerateKeyRequest{Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_KEY_GEN")}, Template: wire.AttributesOf(ck.Template{ck.CKA_VALUE_LEN: ck.Number(32), ck.CKA_ENCRYPT: ck.Bool(true)})}
 	if err := c.GREP11(1).Call(moduleclient.Crypto+"GenerateKey", aes, &out); err != nil {
 		t.Fatal(err)
 	}
 	return out.KeyBytes
+}
+
+func encryptWithHeldKey(t *testing.T, c *harness.Cluster, blob []byte) []byte {
+	t.Helper()
+	var out wire.EncryptSingleResponse
+	in := &wire.EncryptSingleRequest{Mech: &wire.Mechanism{Mechanism: mechanism.Number("CKM_AES_ECB")}, KeyBytes: blob, Plain: make([]byte, 16)}
+	if err := c.GREP11(1).Call(moduleclient.Crypto+"EncryptSingle", in, &out); err != nil {
+		t.Fatal(err)
+	}
+	return out.Ciphered
 }
 
 func mustRewrapHeldKey(t *testing.T, c *harness.Cluster, blob []byte) []byte {

@@ -7,11 +7,13 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
 	"tumbler/tests/fixtures/level"
+	"tumbler/tests/fixtures/s3server"
 	"tumbler/tests/harness"
 )
 
@@ -302,4 +304,46 @@ func TestATakeoverBearsAMovedKeyAndHarmlessDamageAndIsBackedUp(t *testing.T) {
 	require.Contains(t, c.MustRun(takeOver()...), "node 1 has damaged files")
 	keys.MustUnwrapAll()
 	waitForOneBackup(2)
+}
+
+func TestANodeThatMissedTheSitePolicyCannotChangeItsSite(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c := newAtSites(t, "aab")
+	c.Stop(2)
+	c.WaitForSuccess("cluster", "sites", "set", "--second-site", "required")
+	c.ReplaceFile("node-2/node.yaml", strings.Replace(c.ReadFile("node-2/node.yaml"), "site: a", "site: aa", 1))
+	c.StartWithoutWaiting(2)
+	c.MustExitWithMessage(2, "the cluster counts on node 2")
+}
+
+func TestHeldBlobsAndABucketOutlastATakeoverInARotation(t *testing.T) {
+	level.CI(t)
+	t.Parallel()
+	c, service := newAtSites(t, "baaab"), s3server.Start(t).Direct
+	c.Stop(5)
+	c.ReplaceFile("node-5/node.yaml", c.ReadFile("node-5/node.yaml")+scheduleWithBucket(time.Second, service))
+	c.Start(5)
+	c.MustRun("cluster", "sites", "set", "--second-site", "required")
+	keys, held := c.MustCreateKeys(2), mustGenerateHeldKey(t, c)
+	waitForUnsaved(t, c, 0, 0)
+	c.StartRotation("--hold", "--policy", "online")
+	c.WaitRotationState(client.StateRewrapped)
+	moved, want := mustRewrapHeldKey(t, c, held), encryptWithHeldKey(t, c, held)
+	c.Kill(2, 3, 4)
+	c.MustRun(takeOver()...)
+	require.Equal(t, want, encryptWithHeldKey(t, c, held))
+	require.Equal(t, want, encryptWithHeldKey(t, c, moved))
+	for _, name := range []string{"first", "second"} { // the second is in an increment
+		require.NoError(t, keys.Add(name))
+		waitForUnsaved(t, c, 0, 0)
+	}
+
+	c.Kill(1, 5)
+	restored := c.NewDrill(t)
+	c.MustRun(append([]string{"cluster", "backup", "restore", "s3://backups/test/one/", "--lost", "--yes",
+		"--config", restored.Node(5).Path("node.yaml"), "--sealing-key", c.Node(5).Path("sealing.key")}, flagsOf(service)...)...)
+	startRestored(restored, 5)
+	keys.In(restored).MustUnwrapAll()
+	require.Equal(t, want, encryptWithHeldKey(t, restored, moved))
 }
