@@ -115,15 +115,21 @@ type hedge struct {
 
 // next is a chooser.
 func (h *hedge) next(working []bool, problems []error) int {
+	now := time.Now()
+	afterPause := now.Add(2*patience + now.Sub(h.began))
+	for _, i := range h.others {
+		if working[i] { // the pause begins when the node has answered
+			h.notBefore[i] = afterPause
+		}
+	}
 	isReachable := func(i int) bool { return !h.nodes.isLost(i, Long) }
 	mayAnswer := slices.ContainsFunc(h.others, func(i int) bool { return working[i] && isReachable(i) })
 	if !h.nodes.isLost(h.first, h.kind) || h.kind == Long && mayAnswer {
 		return askNobody
 	}
-	now := time.Now()
 	for at, i := range h.others {
 		if !working[i] && (!now.Before(h.notBefore[i]) || h.isLeaderless(problems[i])) {
-			h.notBefore[i] = now.Add(2*patience + now.Sub(h.began))
+			h.notBefore[i] = afterPause
 			h.others = append(slices.Delete(h.others, at, at+1), i)
 			return i
 		}

@@ -19,6 +19,7 @@ const (
 	leaderless // it refuses calls at once
 	hanging    // it accepts connections, and answers no call
 	busy       // it refuses calls at once, and has a leader
+	overloaded // it refuses calls after three seconds
 	vanished
 )
 
@@ -78,6 +79,9 @@ func (w *network) send(ctx context.Context, i int) (bool, error) {
 		return true, nil
 	case leaderless:
 		return false, errNoService
+	case overloaded:
+		<-time.After(3 * time.Second)
+		return false, errBusy
 	case busy:
 		return false, errBusy
 	}
@@ -203,6 +207,16 @@ func TestBusyNodesAreAskedSeldom(t *testing.T) {
 			require.Equal(t, fault == vanished, took < 2*time.Second, "only an unreachable node is given up")
 		})
 	}
+}
+
+func TestANodeThatRefusesLateGetsItsPause(t *testing.T) {
+	simulate(t, []time.Duration{1, 1}, func(t *testing.T, w *network) {
+		w.call(t, Quick)
+		w.state[0].Store(vanished)
+		w.state[1].Store(overloaded)
+		w.call(t, Quick)
+		require.EqualValues(t, 1, w.calls[1].Load())
+	})
 }
 
 func TestALongCallRunsAtOneSoundNode(t *testing.T) {
