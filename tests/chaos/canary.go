@@ -15,6 +15,8 @@ import (
 	"tumbler/api/client"
 )
 
+const reasonKeyState = "KEY_ACTION_INVALID_STATE_ERR"
+
 // canary has two keys that the workload does not know: one to unwrap with, and one to disable.
 type canary struct {
 	wrappedData
@@ -48,7 +50,7 @@ func (c canary) disableSpare(ctx context.Context, n *node) error {
 	return retry(ctx, "no key could be disabled", func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		if err := n.kms.Disable(ctx, c.spare); !client.HasReason(err, "KEY_ACTION_INVALID_STATE_ERR") {
+		if err := n.kms.Disable(ctx, c.spare); !client.HasReason(err, reasonKeyState) {
 			return err
 		}
 		return nil
@@ -102,6 +104,21 @@ func (c canary) watch(ctx context.Context, nodes []*node, do func() error) (time
 	})
 	err := group.Wait()
 	return slices.Max(longest), err
+}
+
+// checkDisabled returns an error unless each operational node answers that a key is disabled.
+func (r *run) checkDisabled(ctx context.Context, key string) error {
+	return r.retryUnanswered(ctx, func(ctx context.Context) error {
+		for _, n := range r.cluster.nodes[:operational] {
+			_, err := n.kms.Wrap(ctx, key, nil)
+			if err == nil {
+				return fmt.Errorf("%w: node %d wraps with key %s, which is disabled", errInvariant, n.Number, key)
+			} else if !client.HasReason(err, reasonKeyState) {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 // mustNotWrap returns an error if a node wraps with a key. A node without a leader does not answer.

@@ -96,7 +96,7 @@ func (r *run) endRotation(ctx context.Context, s scenario) error {
 	return retry(ctx, "the rotation did not end", func(ctx context.Context) error {
 		status, err := n.admin.Rotation(ctx)
 		switch {
-		case err != nil || client.Finished(status.State):
+		case err != nil || s.mayEndAs(status.State):
 			return err
 		case s.Fault == destroy && slices.Contains(earlyStates, status.State):
 			_, err = r.cluster.Run(ctx, cancelRotation...)
@@ -105,4 +105,15 @@ func (r *run) endRotation(ctx context.Context, s scenario) error {
 		}
 		return errors.Join(err, fmt.Errorf("it is in state %s (%s)", status.State, status.WaitingFor))
 	})
+}
+
+// mayEndAs reports whether the rotation of a scenario with three sites may end in a state.
+func (s scenario) mayEndAs(state string) bool {
+	switch {
+	case s.State == client.StateNone, s.Fault == destroy && slices.Contains(earlyStates, s.State):
+		return client.Finished(state)
+	case s.State == client.StateCancelling:
+		return state == client.StateCancelled
+	}
+	return state == client.StateComplete
 }

@@ -41,6 +41,7 @@ type sitePlan struct {
 	count              int
 	faults, at, states []string
 	roundTrips         []time.Duration
+	repairsQuietly     bool
 
 	parts       []string // of the benchmark
 	keys, calls int
@@ -64,6 +65,7 @@ func (p *sitePlan) defineFlags() {
 		}
 		return nil
 	})
+	flag.BoolVar(&p.repairsQuietly, "quiet-repair", false, "save time: pause the clients while a lost site gets new nodes, and while the leader returns")
 	listFlag(&p.parts, "bench", "inject no faults, but measure", "calls", "rotation", "loss")
 	flag.IntVar(&p.keys, "keys", 100_000, "number of keys for -bench rotation and loss")
 	flag.IntVar(&p.calls, "calls", 30, "number of calls for each figure of -bench calls")

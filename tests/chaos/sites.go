@@ -30,8 +30,9 @@ func (r *run) runSiteFaults(ctx context.Context) error {
 		if err := r.runScenario(ctx, s); err != nil {
 			return err
 		}
+		end := r.beginRepair()
 		err := r.waitForMainSite(ctx)
-		if err == nil {
+		if end(); err == nil {
 			err = r.check(ctx)
 		}
 		if err != nil {
@@ -70,6 +71,9 @@ func (r *run) runScenario(ctx context.Context, s scenario) error {
 	canary, err := r.prepare(ctx, s)
 	if err == nil {
 		silence, err = inject(ctx, s, canary)
+	}
+	if err == nil && s.Fault != linkRequired { // which disables no key
+		err = r.checkDisabled(ctx, canary.spare)
 	}
 	if err != nil {
 		return fmt.Errorf("%v: %w", s, err)
@@ -171,7 +175,17 @@ func (r *run) loseOneOfThree(ctx context.Context, s scenario, c canary) (time.Du
 		return 0, err
 	}
 	r.wan.mend()
+	defer r.beginRepair()()
 	return silence, r.replaceNodes(ctx, r.cluster.at(s.Site)...)
+}
+
+// beginRepair pauses the clients until end is called, if the flags ask for that.
+func (r *run) beginRepair() (end func()) {
+	if !r.plan.repairsQuietly {
+		return func() {}
+	}
+	r.workload.paused.Lock()
+	return r.workload.paused.Unlock
 }
 
 // failOver hits one of three sites, and at once disables a key at another. The site must not wrap

@@ -42,6 +42,7 @@ func (r *run) loseLargerSite(ctx context.Context, s scenario, c canary) (took ti
 		return 0, err
 	}
 	r.wan.mend()
+	defer r.beginRepair()()
 	if err := r.addAsNew(ctx, lost); err != nil {
 		return 0, err
 	}
