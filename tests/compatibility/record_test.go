@@ -46,6 +46,7 @@ var checksums = map[string]string{
 	"0.9.0-alpha.1": "89704ca83ea86c8ea92dd18876ebd4153a0b58303a9632a9713272e903af06ac",
 	"0.9.0-alpha.2": "8f92080af75d2b656fe1e2e02ae3177647591579c9daf25fef2cb583b9a760a2",
 	"0.9.0-alpha.3": "9ff46128ad5f4133b264654b3e5851b87710e2d7d8ad8f7a0e68a03a83fbdc8e",
+	"0.9.0-alpha.4": "99831cc7aa169a64b5826cb4400ff9f8974b6e6fff57d9cb3d5104529b43e0c7",
 }
 
 // facts has what is true of the interface. A fact is a line "subject: statement". Its value is

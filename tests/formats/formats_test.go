@@ -39,6 +39,7 @@ var frozen = map[uint32]string{
 
 	10: "5e07f9851b3f07b6766842c052a99a8f1827e4e3375509a7198f2f6fd05c4469",
 	11: "331ca0af55f91ee66da2f4cea5cdfcf67cb13f49c5fea0071f869d796c4f604d",
+	12: "ab4b3c96ed1e5126291b3eac855651cdeda701d01aa72aa6722217e16d693c4c",
 }
 
 // readFrozen returns the facts of all frozen levels, and the highest of these levels.

@@ -31,6 +31,7 @@ var All = []Release{
 	{Version: "0.9.0-alpha.1", Commit: "9089100db90b3d49a737cb2d939ea32ec7e46c48", FeatureLevel: 9},
 	{Version: "0.9.0-alpha.2", Commit: "15e6c00fdbe8f071380a20f164407c1e37dc8bc9", FeatureLevel: 10},
 	{Version: "0.9.0-alpha.3", Commit: "ec44e3e0e3e5cfb397354c9e88e9c628e9a9d59f", FeatureLevel: 11},
+	{Version: "0.9.0-alpha.4", Commit: "bf8f95ce995ba1c90c27f0735f009ee703f0cd38", FeatureLevel: 12},
 }
 
 // Newest returns the last release of All.

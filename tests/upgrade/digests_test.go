@@ -32,6 +32,7 @@ var stateDigests = map[string]string{
 	"0.9.0-alpha.1-9089100d.tar.gz": "53b076591770eac78c34bd3d 05b2b701e69b8a031b4bbb44",
 	"0.9.0-alpha.2-15e6c00f.tar.gz": "c68d3504d4f0c2516b350701 d0ad4d9c2a633d7039df1fe6",
 	"0.9.0-alpha.3-ec44e3e0.tar.gz": "5b3d1ee74f9184c8a88a85bb ee7c8f28486584a04b606cea",
+	"0.9.0-alpha.4-bf8f95ce.tar.gz": "64beda708fd068ba711c180c b67e1fc61fcbaedcd0ef58df",
 }
 
 func TestTheLogsOfEveryReleaseGiveTheSameStates(t *testing.T) {

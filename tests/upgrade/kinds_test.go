@@ -81,6 +81,8 @@ var kinds = []kind{
 	{name: "invitations for a restore", since: "0.9.0-alpha.3", write: writeRestoreInvitations, consume: setUpForRestore},
 	{name: "set-up file and invited workstation", since: "0.9.0-alpha.3", write: writeSetupFile, consume: finishSetup},
 	{name: "half-done change of nodes", since: "0.9.0-alpha.3", write: writeNodeChange, consume: finishNodeChange},
+	{name: "link to a second site that is down", since: "0.9.0-alpha.4", write: writeLinkDown, consume: mendLink},
+	{name: "takeover", since: "0.9.0-alpha.4", write: writeTakeover, consume: stopOldSite},
 	{name: "unit file sealed by a transit engine", since: "0.1.0", write: writeSealedUnit, consume: openSealedUnit},
 	{name: "workstation", since: "0.1.0", write: writeWorkstation, use: useWorkstation},
 	{name: "smart cards", since: "0.8.0", needsSoftHSM: true, write: writeCards, use: useCards, consume: useKeyPartsOnCards},

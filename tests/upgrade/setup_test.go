@@ -19,9 +19,13 @@ func (s *site) setUp(machine string, args ...string) {
 
 // runNode runs a node that is no member of the site's cluster.
 func (s *site) runNode(config string, flags ...string) {
+	s.background(s.nodeCommand(config, flags...)...)
+}
+
+func (s *site) nodeCommand(config string, flags ...string) []string {
 	s.ReplaceFile(config+".test", s.ReadFile(config)+testSettings)
 	s.t.Cleanup(func() { s.must(os.Remove(s.Path(config + ".test"))) })
-	s.background(append([]string{"node", "run", "--config", s.Path(config + ".test")}, flags...)...)
+	return append([]string{"node", "run", "--config", s.Path(config + ".test")}, flags...)
 }
 
 // waitForNode waits until the node with this API port answers, and if member is set, until it is a

@@ -57,10 +57,14 @@ func (m team) start(numbers ...int) {
 // resume runs nodes of the archive with their renewed certificates.
 func (m team) resume(numbers ...int) {
 	for _, n := range numbers {
-		m.file(m.machine(n)+"/etc/ca.pem", m.ReadFile(m.dir+"/ca.pem"))
-		m.file(m.machine(n)+"/etc/node.pem", m.ReadFile(fmt.Sprintf("%s/node-%d.pem", m.dir, n)))
+		m.installCertificates(n)
 		m.runNode(m.machine(n)+"/etc/node.yaml", "--accept-copy")
 	}
+}
+
+func (m team) installCertificates(n int) {
+	m.file(m.machine(n)+"/etc/ca.pem", m.ReadFile(m.dir+"/ca.pem"))
+	m.file(m.machine(n)+"/etc/node.pem", m.ReadFile(fmt.Sprintf("%s/node-%d.pem", m.dir, n)))
 }
 
 // renew renews the certificates in the directory of the cluster, and in these invitations.

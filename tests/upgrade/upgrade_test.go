@@ -38,6 +38,7 @@ var checksums = map[string]string{
 	"0.9.0-alpha.1-9089100d.tar.gz": "937e29f2a31fb96b4d969f1981fb1065e88032b02569e03aca86e5055c2db44c",
 	"0.9.0-alpha.2-15e6c00f.tar.gz": "664ac85dcd027c7a3b4be33d8fa6ecc49aa4d88647bba5f2f8279bbd3eb862f1",
 	"0.9.0-alpha.3-ec44e3e0.tar.gz": "d5e14a97f8844dcb5344a02ea95bd7d99bd5e5401480ee1d096fb1a4b6d622a9",
+	"0.9.0-alpha.4-bf8f95ce.tar.gz": "a2c6cc5d919539b441a4c050b601bc44734754c1014d6c2158cecc4d994c4c3a",
 }
 
 var keep = flag.Bool("keep", false, "write the archive of the newest release, which must have none yet")
