@@ -59,7 +59,7 @@ func (n *Node) checkSite(site string) error {
 // checkSiteAgain stops a starting node if the current state forbids its site. The policy may have
 // been set while the node was down.
 func (n *Node) checkSiteAgain(ctx context.Context) error {
-	if n.config.Site == "" || n.caughtUp.Load() {
+	if n.caughtUp.Load() {
 		return nil
 	}
 	if err := n.replica.requireLeader(ctx); err != nil {
