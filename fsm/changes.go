@@ -179,7 +179,7 @@ func (v *View) LastChange() uint64 {
 // increment.
 func isBookkeeping(command Command) bool {
 	switch c := command.(type) {
-	case *Group, *PutBatch, *CountEncryptions, *CountBridgeFailures, *NoteAPIKeyUses, *AdvanceWebhook, *DigestState, *SetUnitDown, *ReportStall, *RegisterUnit, *NoteSetting, *NoteSiteLink:
+	case *Group, *PutBatch, *CountEncryptions, *CountBridgeFailures, *NoteAPIKeyUses, *AdvanceWebhook, *DigestState, *SetUnitDown, *ReportStall, *RegisterUnit, *NoteSetting, *NoteSiteLink, *BuildIndexes:
 		return true
 	case *ChangeVaults:
 		return len(c.Put) == 1 && c.Put[0].Kind.row().isBookkeeping

@@ -15,7 +15,7 @@ import (
 //
 // tests/formats records the formats of each level, and fails if a new one has no new level. It
 // cannot see a new effect of an old command. docs/reference/formats.md says how to change a format.
-const FeatureLevel = 12
+const FeatureLevel = 13
 
 // MechanismLevel is the feature level from which an instance can have a policy of mechanisms, and
 // keys can have restrictions that earlier releases would not enforce.
@@ -50,6 +50,9 @@ const ProposalLevel = 11
 // SiteLevel is the feature level from which nodes have sites, and the cluster has a site policy.
 const SiteLevel = 12
 
+// IndexLevel is the feature level from which lists and counts have indexes. See BuildIndexes.
+const IndexLevel = 13
+
 // Bootstrap creates a cluster. It is the first command of the log.
 type Bootstrap struct {
 	Cluster      ID            `cbor:"1,keyasint"`
@@ -72,6 +75,8 @@ func (c *Bootstrap) apply(t *tx) error {
 	if err := t.store.checkSupported(c.FeatureLevel); err != nil {
 		return err
 	}
+	*t.mutableCluster() = Cluster{ID: c.Cluster, Incarnation: c.Incarnation, Instance: c.Instance, FeatureLevel: c.FeatureLevel, NextBlob: 1}
+	t.startWithIndexes()
 	if c.APIKey != nil {
 		if err := c.APIKey.validate(); err != nil {
 			return err
@@ -83,7 +88,6 @@ func (c *Bootstrap) apply(t *tx) error {
 			return err
 		}
 	}
-	*t.mutableCluster() = Cluster{ID: c.Cluster, Incarnation: c.Incarnation, Instance: c.Instance, FeatureLevel: c.FeatureLevel, NextBlob: 1}
 	t.notifyWatchers()
 	return nil
 }

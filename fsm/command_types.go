@@ -86,6 +86,7 @@ var commandTypes = [...]commandType{
 	67: {command: &AcceptGaps{}, level: ProposalLevel, from: anyNode, check: noCheck, disk: anyDisk, sites: aChange, audit: noIDs},
 	68: {command: &SetSitePolicy{}, level: SiteLevel, from: anyNode, check: timeNotAhead, disk: anyDisk, sites: noChange, audit: noIDs},
 	69: {command: &NoteSiteLink{}, level: SiteLevel, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
+	70: {command: &BuildIndexes{}, level: IndexLevel, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs, slow: true},
 }
 
 // commandType is a row of commandTypes. Every row must set all columns from command to audit.

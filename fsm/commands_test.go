@@ -143,6 +143,7 @@ func sampleCommands() []sample {
 		{"93c4a2aec7549ad9", &NoteProposal{ID: digest, Problem: "p"}},
 		{"e377376977c5cba8", &SetSitePolicy{Policy: SitePolicy{Leader: "a", SecondSite: SecondSiteRequired}, At: 133}},
 		{"79449f3cb336af79", &NoteSiteLink{Down: true, Confirmed: SitePosition{134, 135, 136}, At: 137}},
+		{"91280344094253b9", &BuildIndexes{Limit: 138}},
 	}
 }
 

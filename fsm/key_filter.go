@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"unicode"
 )
 
 // KeyFilter selects keys. The zero value selects all KMS keys that are not destroyed.
@@ -21,7 +20,7 @@ type KeyFilter struct {
 
 // Keys calls f for each selected key, by id, until f returns false or an error.
 func (v *View) Keys(filter KeyFilter, f func(Key) (bool, error)) error {
-	return v.scanCandidates(filter, maxCandidates, func(_, value []byte) (bool, error) {
+	return v.scanCandidates(filter, dbKey(prefixKey), maxCandidates, func(_, value []byte) (bool, error) {
 		var k Key
 		if err := decMode.Unmarshal(value, &k); err != nil {
 			return false, err
@@ -52,19 +51,19 @@ func (f KeyFilter) matches(k *Key) bool {
 // maxCandidates limits the memory for the ids that Keys takes from the index.
 const maxCandidates = 200_000
 
-// scanCandidates is like scanPrefix for the records of keys. It leaves out those for which the
+// scanCandidates is like scanRange for the records of keys. It leaves out those for which the
 // index shows that they lack the filter's prefix, unless more than limit entries have it.
-func (v *View) scanCandidates(filter KeyFilter, limit int, f func(key, value []byte) (bool, error)) error {
+func (v *View) scanCandidates(filter KeyFilter, from []byte, limit int, f func(key, value []byte) (bool, error)) error {
 	if filter.Prefix != "" && (filter.Class == 0 || filter.Class == ClassKMS) {
 		ids, err := v.candidateIDs(filter, limit)
 		if err != nil {
 			return err
 		}
 		if len(ids) <= limit {
-			return v.scanIDs(ids, f)
+			return v.scanIDs(slices.DeleteFunc(ids, func(id ID) bool { return bytes.Compare(id[:], from[1:]) < 0 }), f)
 		}
 	}
-	return scanPrefix(v.snap.get(), dbKey(prefixKey), f)
+	return scanRange(v.snap.get(), from, dbKey(prefixKey+1), f)
 }
 
 // candidateIDs returns the id in each entry of the index that the filter may select. It stops when
@@ -139,8 +138,8 @@ func indexSpellings(prefix string, mayExist func(string) bool) []string {
 		var longer []string
 		for _, start := range spellings {
 			longer = append(longer, start+string(lower))
-			for other := unicode.SimpleFold(lower); other != lower; other = unicode.SimpleFold(other) {
-				if letter := string(other); unicode.ToLower(other) == lower && lowerCase(letter) == letter && mayExist(start+letter) {
+			for _, letter := range otherSpellings(lower) {
+				if mayExist(start + letter) {
 					longer = append(longer, start+letter)
 				}
 			}

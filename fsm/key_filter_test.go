@@ -34,7 +34,7 @@ func TestAPrefixFindsWhatAScanFinds(t *testing.T) {
 		return keys
 	}
 	reads := func(prefix string, limit int) (n int) {
-		require.NoError(t, v.scanCandidates(KeyFilter{States: states, Prefix: prefix}, limit, func(_, _ []byte) (bool, error) { n++; return true, nil }))
+		require.NoError(t, v.scanCandidates(KeyFilter{States: states, Prefix: prefix}, dbKey(prefixKey), limit, func(_, _ []byte) (bool, error) { n++; return true, nil }))
 		return n
 	}
 	all := list("")

@@ -10,6 +10,8 @@ import (
 	"unicode"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"tumbler/internal/format/keylist"
 )
 
 // KMS keys have an index, so that FindKeys does not have to read the records of millions of keys.
@@ -57,15 +59,20 @@ func indexEntries(k *Key) []indexEntry {
 	texts := k.texts()
 	entries := []indexEntry{entry(false, texts[0], 0)}
 	for i, alias := range texts[1:] {
-		minLength := 0
-		for _, earlier := range texts[:i+1] {
-			minLength = max(minLength, 1+commonPrefix(earlier, alias))
-		}
-		if minLength <= len(alias) {
+		if minLength := minTextLength(alias, texts[:i+1]); minLength <= len(alias) {
 			entries = append(entries, entry(true, alias, minLength))
 		}
 	}
 	return append(append(entries, policyAndRegistrationEntries(k)...), trimEntries(k)...)
+}
+
+// minTextLength returns the length of the shortest beginning of an alias with which none of the
+// earlier texts begins. It is more than the length of the alias if there is none.
+func minTextLength(alias string, earlier []string) (length int) {
+	for _, text := range earlier {
+		length = max(length, 1+commonPrefix(text, alias))
+	}
+	return length
 }
 
 // textPosition returns the position of a key for its name or for an alias.
@@ -222,8 +229,18 @@ func (q *KeyQuery) ranges() []positionRange {
 	return append(ranges, positionRange{dbKey(positionID, first), dbKey(positionID, last, []byte{0})})
 }
 
-// indexGroups returns the groups of the index that may have keys that q selects.
+// indexGroups returns the groups of the index that may have keys that q selects. It prefers those of
+// the index for lists: they have the same entries, and their number does not grow with the key rings.
 func (v *View) indexGroups(q *KeyQuery) (groups [][]byte, err error) {
+	if v.hasIndex(indexOfKeys) {
+		all, err := listGroups(v.snap.get(), q.KeyRings)
+		for _, g := range all {
+			if q.maySelect(g.state, g.state == KeyActive && g.has(keylist.Expires)) {
+				groups = append(groups, g.prefix)
+			}
+		}
+		return groups, err
+	}
 	iter, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: dbKey(prefixIndex), UpperBound: prefixEnd(dbKey(prefixIndex))})
 	if err != nil {
 		return nil, err
@@ -233,13 +250,16 @@ func (v *View) indexGroups(q *KeyQuery) (groups [][]byte, err error) {
 		state := iter.Key()[1]
 		keyRing, _, _ := bytes.Cut(iter.Key()[2:], []byte{0})
 		group := dbKey(prefixIndex, []byte{state}, keyRing, []byte{0})
-		hasState := slices.Contains(q.States, KeyState(state&^indexExpires)) || state&indexExpires != 0 && slices.Contains(q.States, KeyDeactivated)
-		if hasState && q.hasKeyRing(string(keyRing)) {
+		if q.maySelect(KeyState(state&^indexExpires), state&indexExpires != 0) && q.hasKeyRing(string(keyRing)) {
 			groups = append(groups, group)
 		}
 		valid = iter.SeekGE(prefixEnd(group))
 	}
 	return groups, iter.Error()
+}
+
+func (q *KeyQuery) maySelect(stored KeyState, canExpire bool) bool {
+	return slices.Contains(q.States, stored) || canExpire && slices.Contains(q.States, KeyDeactivated)
 }
 
 func (q *KeyQuery) hasKeyRing(name string) bool {

@@ -19,6 +19,7 @@ func checkIndex(t testing.TB, store *Store) {
 	t.Helper()
 	v := must(store.View())
 	defer v.Close()
+	checkLists(t, v)
 	want, got, states := map[string]string{}, map[string]string{}, KeyStates{}
 	for _, k := range must(getRecords[Key](v.snap.get(), dbKey(prefixKey))) {
 		for _, e := range indexEntries(&k) {

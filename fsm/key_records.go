@@ -57,7 +57,11 @@ func (t *tx) changeKey(before, after *Key) error {
 // state. So all commands must store records with it. before is the record that the state has; for a
 // new key it is empty.
 func (t *tx) storeKey(before, after *Key) {
-	t.put(dbKey(prefixKey, after.ID[:]), after)
+	key := dbKey(prefixKey, after.ID[:])
+	t.put(key, after)
+	if t.isIndexed(indexOfKeys, key) {
+		t.updateLists(before, after)
+	}
 	old, entries := indexEntries(before), indexEntries(after)
 	if slices.EqualFunc(old, entries, indexEntry.equal) {
 		return
@@ -71,9 +75,11 @@ func (t *tx) storeKey(before, after *Key) {
 	counts := &t.mutableCluster().KeyStates
 	if len(old) > 0 {
 		counts[before.State]--
+		t.ringChanges = append(t.ringChanges, ringChange{before.Metadata.KeyRing, before.State, -1})
 	}
 	if len(entries) > 0 {
 		counts[after.State]++
+		t.ringChanges = append(t.ringChanges, ringChange{after.Metadata.KeyRing, after.State, 1})
 	}
 }
 

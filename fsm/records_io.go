@@ -78,6 +78,10 @@ const (
 
 	prefixSites       byte = 'P' // nothing → Sites
 	prefixRecordEntry byte = 'Q' // id of a VaultRecord → index of the log entry that created it, see tracksEntryOf
+
+	prefixBuiltIndexes byte = '0' // nothing → builtIndexes
+	prefixListCount    byte = '1' // scope, a zero byte, listClass → counter of keys
+	prefixList         byte = '2' // see listEntries
 )
 
 var (
@@ -231,6 +235,7 @@ type controlState struct {
 	standing   StandingOrder
 	sites      Sites
 	loss       Loss
+	indexes    builtIndexes
 	revoked    revokedKeys // a command replaces the map, and does not change it
 }
 
@@ -283,6 +288,7 @@ func (s *Store) loadControl(from reader) (*controlState, error) {
 	}
 	for prefix, record := range map[byte]any{
 		prefixInstance: c.settings, prefixRetirement: &c.retirement, prefixCleanup: &c.cleanup, prefixStanding: &c.standing, prefixSites: &c.sites,
+		prefixBuiltIndexes: &c.indexes,
 	} {
 		if err := getRecord(from, dbKey(prefix), record); err != nil && !errors.Is(err, ErrNotFound) {
 			return nil, err

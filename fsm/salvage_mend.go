@@ -80,7 +80,7 @@ func (s *Store) MendSalvaged(with Mending) ([]salvage.Finding, error) {
 	m.removeUnusableAccess()
 	m.countDataKeys(m.indexKeys())
 	m.indexRecords()
-	m.publish()
+	m.rebuildIndexes()
 	return m.findings, m.err
 }
 

@@ -150,7 +150,8 @@ func (r *Salvaged) patch(committed uint64) {
 		}
 		r.CanApply = isExact && hasCluster
 		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn,
-			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine, prefixSites)
+			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine, prefixSites) ||
+			r.hasHoleIn(indexPrefixes()...)
 		r.patchOrders()
 		r.patchLockout()
 		r.scan(r.db, dbKey(prefixPurged), func(key, _ []byte) {

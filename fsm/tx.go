@@ -30,6 +30,8 @@ type tx struct {
 	keysInRecords uint64 // see countKeysInRecord
 
 	objectCounts map[ID]ObjectCounts // those that the command has changed, see countObject
+	counts       map[string]int      // see addCount
+	ringChanges  []ringChange        // see keyRingStates
 }
 
 // apply checks what every command needs, and applies the command.
@@ -189,6 +191,9 @@ func (t *tx) notifyWatchers() { t.mutableCluster().Version = t.index }
 
 // write adds all changes to b.
 func (t *tx) write(b *pebble.Batch) error {
+	if err := t.putCounts(); err != nil {
+		return err
+	}
 	if t.rotationChanged {
 		t.put(dbKey(prefixRotation, u64(t.control.rotation.Number)), t.control.rotation)
 	}

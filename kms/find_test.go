@@ -99,7 +99,7 @@ func TestFindWithForgedState(t *testing.T) {
 	c.mustCreate(kms.NewKey{Name: "payments"})
 	id, _ := kms.ParseID(c.mustCreate(kms.NewKey{Name: "other"}).ID)
 	c.editStore(func(db *pebble.DB) error {
-		return db.Set(append([]byte("f\x01default\x00\x01pay\x00"), id[:]...), []byte{0, 0}, pebble.NoSync)
+		return db.Set(append([]byte(usualGroup+"\x01pay\x00"), id[:]...), []byte{0, 0}, pebble.NoSync)
 	})
 	view := c.cluster.View()
 	ids, _, err := view.FindKeys(fsm.KeyQuery{Text: "pay", States: []kms.State{kms.Active}, MaxReads: 9}, nil, 9)

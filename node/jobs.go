@@ -99,7 +99,7 @@ func (n *Node) start(ctx context.Context) {
 	sites := &siteWatcher{replica: n.replica, site: n.config.Site, log: n.log.Named("sites"), timingProblem: n.timingProblem}
 	loops := []host.Loop{
 		reconciler.Run, repairer.Run, runRewrap, leader.run, sendWebhooks,
-		n.replaceOwnKeys, n.watchProcessors, n.watchProgress, sites.run, n.keepLease,
+		n.replaceOwnKeys, n.watchProcessors, n.watchProgress, sites.run, n.keepLease, n.buildIndexes,
 		standingOrder.run, proposals.run, n.watchFindings, n.recordSettings, n.setAside.run,
 	}
 	for _, run := range append(loops, loopsOf(n.services, n.replica.isLeader)...) {

@@ -85,6 +85,7 @@ func (c nodeCollector) Collect(metrics chan<- prometheus.Metric) {
 	n.collectMembers(send, view)
 	n.collectKeys(send, view)
 	collectRotation(send, view)
+	collectIndexes(send, view)
 	n.collectBackups(send, view)
 	n.collectSafeguards(send, view)
 	n.collectSites(send, view)

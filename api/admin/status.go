@@ -53,7 +53,7 @@ func (s *Server) statusAt(v *fsm.View, rotation client.RotationStatus) client.St
 		out.Warnings = append(out.Warnings, ownWarning(out)...)
 		return out
 	}
-	fillClusterStatus(&out.Cluster, v.Cluster())
+	fillClusterStatus(&out.Cluster, v)
 	out.Cluster.MasterKeyAge = s.MasterKeyAge(v)
 	out.Warnings = append(out.Warnings, rotationWarnings(out.Cluster.MasterKeyAge, rotation)...)
 	out.Service = nodeService(out, v)
@@ -184,7 +184,11 @@ func NoMasterKeyReason(v *fsm.View) string {
 	return "there is no master key yet: when all nodes have joined, create one with `tumbler tke auto-init`"
 }
 
-func fillClusterStatus(out *client.ClusterStatus, c fsm.Cluster) {
+func fillClusterStatus(out *client.ClusterStatus, v *fsm.View) {
+	if missing, records := v.MissingIndexes(); len(missing) > 0 {
+		out.IndexBuild = &client.IndexBuild{Missing: missing, Records: records}
+	}
+	c := v.Cluster()
 	out.Bootstrapped = true
 	out.ID, out.Incarnation, out.Instance = uuidText(c.ID), c.Incarnation, uuidText(c.Instance)
 	out.FeatureLevel, out.Epoch, out.Blobs = c.FeatureLevel, c.Epochs.Current, keyCounts(c.KeyCounts)

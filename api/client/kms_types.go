@@ -89,6 +89,7 @@ type ListOptions struct {
 	Extractable *bool  // true: only standard keys; false: only root keys; nil: both
 	KeyRing     string // "": all
 	Filter      string // conditions, separated by spaces, such as `creationDate=gte:"2026-01-01T00:00:00Z" state=1,2`
+	Cursor      string // only for Pages: the KeyPage.Next at which it resumes; "": the first page
 }
 
 // WrapResult is the answer to a wrap or an unwrap.
@@ -111,6 +112,8 @@ type collection[T any] struct {
 		CollectionType  string `json:"collectionType"`
 		CollectionTotal int    `json:"collectionTotal"`
 		TotalCount      int    `json:"totalCount,omitempty"` // of all pages, if the request asks for it
+		HasCursors      bool   `json:"cursors,omitempty"`    // the node has understood the cursor of the request
+		NextCursor      string `json:"nextCursor,omitempty"`
 	} `json:"metadata"`
 	Resources []T `json:"resources"`
 }

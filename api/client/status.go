@@ -91,6 +91,14 @@ type ClusterStatus struct {
 	Blobs          KeyCounts `json:"blobs"`
 
 	MasterKeyAge *MasterKeyAge `json:"master_key_age,omitempty"` // nil: there is no master key
+	IndexBuild   *IndexBuild   `json:"index_build,omitempty"`    // nil: no index is missing
+}
+
+// IndexBuild says how far a cluster has built its indexes after an upgrade. Until an index is
+// complete, the lists that need it are as slow as before the upgrade.
+type IndexBuild struct {
+	Missing []string `json:"missing"` // names of indexes. The cluster is building the first
+	Records uint64   `json:"records"` // how many the first has so far
 }
 
 // ServiceStatus says which operations on keys the cluster rejects now, and why.

@@ -226,3 +226,28 @@ func TestTumblerClientBeyondTheCommands(t *testing.T) {
 		t.Errorf("the port of %s is %d", s.listener.URL, port)
 	}
 }
+
+func TestTumblerClientListsWithCursors(t *testing.T) {
+	s, ctx := newTestServer(t), t.Context()
+	c := s.tumblerClient(s.listener, s.secret(kms.RoleManager))
+	for _, name := range []string{"a-1", "a-2", "b-3", "a-4"} {
+		must[client.Key](t)(c.Create(ctx, client.CreateKeyRequest{Name: name}))
+	}
+	want, o := must[[]client.Key](t)(c.List(ctx, client.ListOptions{Search: "a-"})), client.ListOptions{Search: "a-", Limit: 1}
+	pages := 0
+	for page, err := range c.Pages(ctx, o) {
+		if err != nil || len(page.Keys) != 1 || page.Keys[0].ID != want[pages].ID || strings.HasSuffix(page.Next, ".") { // the node's cursor is last
+			t.Fatalf("page %d is %+v, error %v", pages, page, err)
+		}
+		pages++
+	}
+	o.Offset = 1
+	if keys, total, err := c.ListAndCount(ctx, o); err != nil || total != 3 || pages != 3 || len(keys) != 1 || keys[0].ID != want[1].ID {
+		t.Errorf("%d pages; the second of %d keys is %v, error %v", pages, total, keys, err)
+	}
+	for query, isValid := range map[string]bool{"cursor=": false, "cursor=start&offset=1": false, "cursor=start&offset=1&skim=true": true} {
+		if got := s.sendAs(kms.RoleReader, "GET", "/api/v2/keys?"+query, ""); (got.status == 200) != isValid {
+			t.Errorf("%s gives status %d", query, got.status)
+		}
+	}
+}

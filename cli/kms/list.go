@@ -24,7 +24,9 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
+	done := i.Busy("Listing the keys")
 	keys, total, err := kms.ListAndCount(ctx, options)
+	done()
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/http"
 
+	"tumbler/internal/service/core"
+	"tumbler/internal/service/route"
 	"tumbler/kms"
 )
 
@@ -19,6 +21,10 @@ type responseMetadata struct {
 	CollectionType  string `json:"collectionType"`
 	CollectionTotal int    `json:"collectionTotal"`
 	TotalCount      *int   `json:"totalCount,omitempty"` // the number of resources on all pages
+	// HasCursors is set in every answer to a request with a cursor. NextCursor is missing on the
+	// last page.
+	HasCursors bool   `json:"cursors,omitempty"`
+	NextCursor string `json:"nextCursor,omitempty"`
 }
 
 func newCollection[T any](mediaType string, resources ...T) collection[T] {
@@ -33,6 +39,32 @@ func newCollection[T any](mediaType string, resources ...T) collection[T] {
 func (c collection[T]) withTotal(isWanted bool, total int) collection[T] {
 	if isWanted {
 		c.Metadata.TotalCount = &total
+	}
+	return c
+}
+
+// maxCursorSize is the size of the longest cursor, in bytes.
+const maxCursorSize = 4096
+
+// parseCursor returns the parameter cursor: core.FirstCursor, the nextCursor of an earlier answer,
+// or "" if the query has none.
+func parseCursor(q *route.Query) string {
+	cursor := q.Values.Get("cursor")
+	switch {
+	case !q.Values.Has("cursor"):
+	case cursor == "" || len(cursor) > maxCursorSize:
+		q.SetError("cursor", core.FirstCursor+" for the first page, or metadata.nextCursor of the page before")
+	case q.Offset() != 0 && !q.Flag("skim"):
+		q.SetError("offset", "left out if the query has a cursor")
+	}
+	return cursor
+}
+
+// withCursor returns the collection as the answer to a request with a result of parseCursor. next
+// is "" for the last page.
+func (c collection[T]) withCursor(asked, next string) collection[T] {
+	if asked != "" {
+		c.Metadata.HasCursors, c.Metadata.NextCursor = true, next
 	}
 	return c
 }
@@ -73,6 +105,7 @@ const pageChunkSize = 32 << 10
 // keyPage is the collection in the answer to a list of keys. It is a route.Stream.
 type keyPage struct {
 	*kms.Page
+	cursor        string        // of the request
 	encodingSlots chan struct{} // see server
 }
 
@@ -91,11 +124,10 @@ func (page keyPage) Send(w http.ResponseWriter, status int) {
 		page.encodingSlots <- struct{}{}
 		return err
 	}
-	fmt.Fprintf(&part, `{"metadata":{"collectionType":%q,"collectionTotal":%d`, keyMediaType, page.Len())
-	if page.Total != nil {
-		fmt.Fprintf(&part, `,"totalCount":%d`, *page.Total)
-	}
-	part.WriteString(`},"resources":[`)
+	metadata := newCollection[keyResource](keyMediaType).withCursor(page.cursor, page.Next).Metadata
+	metadata.CollectionTotal, metadata.TotalCount = page.Len(), page.Total
+	head, _ := json.Marshal(metadata) // it has only strings and numbers
+	fmt.Fprintf(&part, `{"metadata":%s,"resources":[`, head)
 	separator := ""
 	err := page.Each(func(k kms.Key) error {
 		raw, err := json.Marshal(toKeyResource(k))

@@ -62,11 +62,15 @@ func (k newKey) toNewKey(overrides *kms.KeyPolicyChanges) (want kms.NewKey, err 
 // listParameters are the names that the query for a list of keys may have.
 var listParameters = []string{"limit", "offset", "state", "extractable", "search", "filter", "sort", "totalCount"}
 
+// pageParameters are those of a list that returns keys.
+var pageParameters = append([]string{"cursor", "skim"}, listParameters...)
+
 // listOptions returns which keys the query selects.
 func listOptions(q *route.Query) (kms.ListOptions, error) {
 	options := kms.ListOptions{
 		Limit: q.Limit(), Offset: q.Offset(), States: parseStates(q, "state"), Extractable: q.Boolean("extractable"),
 		Search: q.Values.Get("search"), Filter: q.Values.Get("filter"), Sort: q.Values.Get("sort"), Count: q.Flag("totalCount"),
+		Cursor: parseCursor(q), Skim: q.Flag("skim"),
 	}
 	return options, q.Err
 }
@@ -85,7 +89,7 @@ func (s *server) listKeys(ctx context.Context, r route.Request, _ route.Empty) (
 		return route.Response{}, err
 	}
 	page, err := s.kms.List(ctx, r.Caller, options)
-	return route.Response{Status: http.StatusOK, Body: keyPage{page, s.encodingSlots}}, err
+	return route.Response{Status: http.StatusOK, Body: keyPage{page, options.Cursor, s.encodingSlots}}, err
 }
 
 // countKeys answers with the number of selected keys on all pages, in the header Key-Total.
@@ -94,7 +98,7 @@ func (s *server) countKeys(ctx context.Context, r route.Request, _ route.Empty) 
 	if err != nil {
 		return route.Response{}, err
 	}
-	options.Limit, options.Sort, options.Count = 1, "", true
+	options.Limit, options.Offset, options.Sort, options.Count = 1, 0, "", true
 	page, err := s.kms.List(ctx, r.Caller, options)
 	if err != nil {
 		return route.Response{}, err

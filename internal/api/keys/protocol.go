@@ -56,7 +56,7 @@ func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
 func (s *server) endpoints() []route.Endpoint {
 	const p = prefix
 	all := []route.Endpoint{
-		route.NewEndpoint("GET", p+"keys", kms.ActionList, route.NoBody, s.listKeys, listParameters...),
+		route.NewEndpoint("GET", p+"keys", kms.ActionList, route.NoBody, s.listKeys, pageParameters...),
 		route.NewEndpoint("HEAD", p+"keys", kms.ActionList, route.NoBody, s.countKeys, listParameters...),
 		route.NewEndpoint("POST", p+"keys", kms.ActionCreate, route.RequiredBody, s.createKey),
 		route.NewEndpoint("POST", p+"keys_with_policy_overrides", kms.ActionCreateWithPolicies, route.RequiredBody, s.createKeyWithPolicies),

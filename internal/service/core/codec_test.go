@@ -86,7 +86,7 @@ func FuzzSearch(f *testing.F) {
 	f.Add("::,")
 	f.Fuzz(func(t *testing.T, s string) {
 		if match, _, err := parseSearch(s); err == nil && match != nil {
-			match(fsm.Key{Metadata: fsm.KeyMetadata{Name: s, Aliases: []string{s}}})
+			match(s, []string{s})
 		}
 	})
 }
@@ -95,11 +95,10 @@ func FuzzFilter(f *testing.F) {
 	f.Add(` state=1,5 extractable=true creationDate=gte:"2026-01-01T00:00:00.5+01:00" deletionDate=none`)
 	f.Add(`lastRotateDate=" expirationDate=lt:`)
 	f.Fuzz(func(t *testing.T, s string) {
-		parsed, err := parseFilter(s, 1)
-		if err == nil && len(parsed.conditions) != len(strings.Fields(s)) {
-			t.Errorf("%q has %d conditions: one was ignored", s, len(parsed.conditions))
+		parsed, err := parseFilter(s)
+		if n := len(parsed.ranges) + strings.Count(s, "state="); err == nil && n != len(strings.Fields(s)) {
+			t.Errorf("%q has %d conditions: one was ignored", s, n)
 		}
-		parsed.matches(fsm.Key{Created: fsm.Change{At: 1}})
 	})
 }
 

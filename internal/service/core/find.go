@@ -7,7 +7,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"slices"
 
 	"tumbler/fsm"
 )
@@ -54,7 +53,10 @@ func (s *Service) Find(ctx context.Context, caller Caller, o FindOptions) (keys 
 	if err != nil {
 		return nil, "", err
 	}
-	query := c.keyQuery(o)
+	query, err := c.keyQuery(o)
+	if err != nil {
+		return nil, "", err
+	}
 	ids, position, err := c.view.FindKeys(query, after, o.Limit)
 	if err != nil {
 		return nil, "", TranslateError(err)
@@ -74,32 +76,15 @@ func (s *Service) Find(ctx context.Context, caller Caller, o FindOptions) (keys 
 }
 
 // keyQuery returns the query for the keys that o selects and that the caller may see.
-func (c *call) keyQuery(o FindOptions) fsm.KeyQuery {
+func (c *call) keyQuery(o FindOptions) (fsm.KeyQuery, error) {
 	q := fsm.KeyQuery{Text: o.Text, Now: fsm.TimeOf(c.now()), MaxReads: maxIndexReads}
 	q.States = []State{fsm.KeyPreActive, fsm.KeyActive, fsm.KeySuspended, fsm.KeyDeactivated}
 	if o.State != nil {
 		q.States = []State{*o.State}
 	}
-	if !c.isAllowed(ActionList, ScopeInstance.satisfiedBy) {
-		q.KeyRings = []string{}
-		for _, g := range c.apiKey.Grants {
-			switch {
-			case !Role(g.Role).Allows(ActionList) || isExpired(g, c.now()) || g.Vault != fsm.ID{}:
-			case g.Key != fsm.ID{}:
-				q.Keys = append(q.Keys, g.Key)
-			default:
-				q.KeyRings = append(q.KeyRings, g.KeyRing)
-			}
-		}
-	}
-	switch ring := c.caller.KeyRing; {
-	case ring == "":
-	case q.KeyRings == nil || slices.Contains(q.KeyRings, ring):
-		q.KeyRings = []string{ring}
-	default:
-		q.KeyRings = []string{}
-	}
-	return q
+	scope, err := c.listScope()
+	q.KeyRings, q.Keys = scope.KeyRings, scope.Keys
+	return q, err
 }
 
 // cursorCipher encrypts the cursors of one search. A cursor has the name and the id of a key, and

@@ -3,16 +3,21 @@ package core
 import (
 	"context"
 	"encoding/binary"
+	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/keylist"
 )
 
 const (
-	maxSortedKeys       = 100000   // the most keys that a list sorts in memory
-	maxSortBytes        = 16 << 20 // the largest total size of the sort keys of a list, in bytes
-	cancelCheckInterval = 1000     // a list checks after this number of keys whether the caller still waits
+	// FirstCursor is the cursor that asks for the first page of a list.
+	FirstCursor = "start"
+
+	maxMissesInPage = 10_000 // a page with a cursor ends after this number of records that it does not select
+
 )
 
 // ListOptions select keys. The zero value selects the first 200 keys that are not deleted.
@@ -24,7 +29,14 @@ type ListOptions struct {
 	Search      string  // text in the name or an alias of a key, with optional prefixes: see parseSearch
 	Filter      string  // conditions for dates, state and kind: see parseFilter. With one for the state or the deletion, nil in States means all states
 	Sort        string  // properties, separated by commas; - before a property means descending; "": the same order in every call
-	Count       bool    // count all selected keys for Page.Total, which may read the records of all keys
+	Count       bool    // count all selected keys for Page.Total. For a part of a name, that reads the records of all keys
+	// Cursor is "start" for the first page, or Page.Next of the page before. Without Sort it may be
+	// the id of the key after which the page begins. With a cursor, Offset must be 0, and a page may
+	// be short or empty although more follow. "": the page is complete.
+	Cursor string
+	// Skim needs a Cursor. The call examines the next 10,000 keys, and Offset, Limit and Count apply
+	// to the selected ones among them. So several short calls can count what a search finds.
+	Skim bool
 }
 
 // Page is a part of a list of keys. Only the ids of the keys are in memory. The caller must close
@@ -35,6 +47,8 @@ type Page struct {
 	// Total is how many keys the options select on all pages together. It is nil without
 	// ListOptions.Count.
 	Total *int
+	// Next is the cursor of the next page. It is "" after the last one, and without a cursor.
+	Next string
 }
 
 // Len returns the number of keys.
@@ -58,137 +72,168 @@ func (p *Page) Each(f func(Key) error) error {
 // Close closes the view that Each reads.
 func (p *Page) Close() { p.call.end() }
 
-// List returns a page of the keys that the caller may see. It reads the records of all keys before
-// the end of the page, since a search finds text anywhere in a name. An exact search and Find
-// use the index.
+// List returns a page of the keys that the caller may see. It reads only the records that it
+// returns, unless it searches for a part of a name, or the cluster has not built its index yet.
 func (s *Service) List(ctx context.Context, caller Caller, o ListOptions) (*Page, error) {
 	c, err := s.begin(ctx, caller, ActionList, "")
 	if err != nil {
 		return nil, err
 	}
-	keys, total, err := c.selectKeys(o)
-	for i := 0; err == nil && i < len(keys); i++ {
+	page, err := c.selectKeys(o)
+	for i := 0; err == nil && i < len(page.ids); i++ {
 		// Check that the record is authentic. If somebody could change the name of a key on this
 		// node's disk, programs that look for a name would use the wrong key.
-		_, err = c.authorizedKey(FormatID(keys[i]))
+		_, err = c.authorizedKey(FormatID(page.ids[i]))
 	}
 	if err != nil {
 		c.end()
-		return nil, err
-	}
-	page := &Page{call: c, ids: keys}
-	if o.Count {
-		page.Total = &total
+		return nil, TranslateError(err)
 	}
 	return page, nil
 }
 
-// selectKeys returns the ids of the keys that o selects and that the caller may see. With o.Count,
-// total is their number on all pages.
-func (c *call) selectKeys(o ListOptions) (ids []fsm.ID, total int, err error) {
-	limit, err := checkPage(o.Limit, o.Offset)
+// selectKeys returns the page of the keys that o selects and that the caller may see.
+func (c *call) selectKeys(o ListOptions) (*Page, error) {
+	q, err := o.query()
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
-	search, prefix, err := parseSearch(o.Search)
+	if q.After, err = c.openListCursor(o); err != nil {
+		return nil, err
+	}
+	if q.Scope, err = c.listScope(); err != nil {
+		return nil, err
+	}
+	q.Now = int64(fsm.TimeOf(c.now()))
+	found, err := c.view.ListKeys(c.ctx, q)
+	switch {
+	case errors.Is(err, keylist.ErrWrongIndex):
+		return nil, ErrRecordNotAuthentic.WithDetail("the index of this node does not fit its records").WithCause(err)
+	case errors.Is(err, keylist.ErrTooManyToSort):
+		return nil, ErrBadQuery.WithDetail("sort: cannot sort more than %d keys, or %d MiB of names, without an index; "+
+			"select fewer with search, state or extractable, or sort by fewer properties", keylist.MaxSorted, keylist.MaxSortedBytes>>20)
+	case err != nil:
+		return nil, err
+	}
+	page := &Page{call: c, ids: found.IDs}
+	if o.Count {
+		page.Total = &found.Total
+	}
+	page.Next, err = c.sealListCursor(o, found)
+	return page, err
+}
+
+// query checks the options, and returns what they select.
+func (o ListOptions) query() (q keylist.Query, err error) {
+	if q.Limit, err = checkPage(o.Limit, o.Offset); err != nil {
+		return q, err
+	}
+	if q.Match, q.Exact, err = parseSearch(o.Search); err != nil {
+		return q, err
+	}
+	if q.Order, err = parseSort(o.Sort); err != nil {
+		return q, err
+	}
+	f, err := parseFilter(o.Filter)
 	if err != nil {
-		return nil, 0, err
+		return q, err
 	}
-	order, err := parseSort(o.Sort)
-	if err != nil {
-		return nil, 0, err
+	if q.Offset, q.Count, q.Ranges = o.Offset, o.Count, f.ranges; o.Extractable != nil {
+		q.Ranges = append(q.Ranges, kindRange(*o.Extractable))
 	}
-	now := fsm.TimeOf(c.now())
-	conditions, err := parseFilter(o.Filter, now)
-	if err != nil {
-		return nil, 0, err
-	}
-	if conditions.findsDeleted && o.States == nil {
-		o.States = []State{fsm.KeyPreActive, Active, Suspended, Deactivated, Destroyed}
-	}
-	type found struct {
-		id fsm.ID
-		by string // sort key
-	}
-	var kept []found
-	seen, sorted, skip := 0, 0, o.Offset
-	seesAll := c.isAllowed(ActionList, ScopeInstance.satisfiedBy)
-	filter := fsm.KeyFilter{Class: fsm.ClassKMS, Extractable: o.Extractable, KeyRing: c.caller.KeyRing, States: storedStates(o.States), Prefix: prefix}
-	knownTotal, isTotalKnown := c.storedTotal(o)
-	isTotalKnown = isTotalKnown && seesAll
-	err = c.view.Keys(filter, func(key fsm.Key) (bool, error) {
-		if seen++; seen%cancelCheckInterval == 0 && c.ctx.Err() != nil {
-			return false, c.ctx.Err()
+	for _, s := range f.states {
+		if slices.Contains(o.States, s) || o.States == nil && (s != Destroyed || f.findsDeleted) {
+			q.States = append(q.States, uint8(s))
 		}
-		switch {
-		case !seesAll && !c.isAllowed(ActionList, func(g fsm.Grant) bool { return grantCovers(g, key.ID, key.Metadata.KeyRing) }):
-			return true, nil
-		case search != nil && !search(key), !conditions.matches(key), o.States != nil && !slices.Contains(o.States, key.StateAt(now)):
-			return true, nil
+	}
+	switch {
+	case o.Cursor == "" && o.Skim:
+		return q, ErrBadQuery.WithDetail("skim: it needs a cursor; give cursor=%s for the first keys", FirstCursor)
+	case o.Cursor != "" && o.Offset != 0 && !o.Skim:
+		return q, ErrBadQuery.WithDetail("offset: leave it out if the query has a cursor")
+	case o.Cursor != "":
+		q.MaxMisses, q.Skims = maxMissesInPage, o.Skim
+	}
+	return q, nil
+}
+
+// listScope returns the keys that the caller may list, within the key ring that it has named.
+func (c *call) listScope() (s keylist.Scope, err error) {
+	asked := c.caller.KeyRing
+	if c.isAllowed(ActionList, coversKeyRing(asked)) {
+		if asked != "" {
+			s.KeyRings = []string{asked}
 		}
-		total++
-		switch {
-		case order != nil:
-			by := order(key)
-			if sorted += len(by); len(kept) == maxSortedKeys || sorted > maxSortBytes {
-				return false, ErrBadQuery.WithDetail("sort: cannot sort more than %d keys; "+
-					"select fewer with search, state or extractable, or sort by fewer properties", len(kept))
+		return s, nil
+	}
+	s.KeyRings = []string{}
+	for _, g := range c.apiKey.Grants {
+		if g.Key == (fsm.ID{}) {
+			if asked == "" && c.isAllowed(ActionList, coversKeyRing(g.KeyRing)) {
+				s.KeyRings = append(s.KeyRings, g.KeyRing)
 			}
-			kept = append(kept, found{key.ID, by})
-			return true, nil
-		case skip > 0:
-			skip--
-			return true, nil
+			continue
 		}
-		if len(kept) < limit {
-			kept = append(kept, found{id: key.ID})
+		key, err := c.view.Key(g.Key)
+		if err != nil && !IsNotFound(err) {
+			return s, TranslateError(err)
 		}
-		return len(kept) < limit || o.Count && !isTotalKnown, nil
-	})
+		if err == nil && c.isAllowedOn(ActionList, key) && (asked == "" || key.Metadata.KeyRing == asked) {
+			s.Keys = append(s.Keys, g.Key)
+		}
+	}
+	return s, nil
+}
+
+// sealListCursor returns the cursor of the next page. That of an unsorted list is an id, which
+// stays valid for ever. It is encrypted if the caller may not see that key, or if it has a name.
+func (c *call) sealListCursor(o ListOptions, page keylist.Page) (string, error) {
+	switch {
+	case page.Next == nil:
+		return "", nil
+	case o.Sort == "" && !page.IsNextHidden:
+		return FormatID(page.Next.ID), nil
+	}
+	cursors, err := c.listCursors(o)
 	if err != nil {
-		return nil, 0, TranslateError(err)
+		return "", err
 	}
-	if order != nil {
-		slices.SortStableFunc(kept, func(a, b found) int { return strings.Compare(a.by, b.by) })
-		kept = kept[min(o.Offset, len(kept)):]
-	}
-	ids = make([]fsm.ID, min(limit, len(kept)))
-	for i := range ids {
-		ids[i] = kept[i].id
-	}
-	if isTotalKnown {
-		total = knownTotal
-	}
-	return ids, total, nil
+	position, err := binary.Append(slices.Clone(page.Next.ID[:]), binary.BigEndian, page.Next.Numbers[:])
+	return cursors.encrypt(append(position, page.Next.Name...)), err
 }
 
-// storedTotal returns how many keys of the instance o selects, if the counters of the state tell
-// that. They count expired keys as active.
-func (c *call) storedTotal(o ListOptions) (total int, ok bool) {
-	selects := func(s State) bool { return slices.Contains(o.States, s) || o.States == nil && s != Destroyed }
-	if o.Search != "" || o.Filter != "" || o.Extractable != nil || c.caller.KeyRing != "" || selects(Active) != selects(Deactivated) {
-		return 0, false
+// openListCursor is the inverse of sealListCursor. It returns nil for the first page.
+func (c *call) openListCursor(o ListOptions) (after *keylist.Row, _ error) {
+	if o.Cursor == "" || o.Cursor == FirstCursor {
+		return after, nil
 	}
-	for state, count := range c.view.Cluster().KeyStates {
-		if selects(State(state)) {
-			total += int(count)
-		}
+	if id, isID := ParseID(o.Cursor); isID && o.Sort == "" {
+		return &keylist.Row{ID: id}, nil
 	}
-	return total, true
+	cursors, err := c.listCursors(o)
+	if err != nil {
+		return nil, err
+	}
+	position, err := cursors.decrypt(o.Cursor)
+	if err != nil {
+		return nil, ErrBadQuery.WithDetail("cursor: it does not belong to this list; give cursor=%s to get the first page", FirstCursor)
+	}
+	after = new(keylist.Row)
+	position = position[copy(after.ID[:], position):]
+	n, err := binary.Decode(position, binary.BigEndian, after.Numbers[:])
+	after.Name = string(position[n:])
+	return after, err
 }
 
-// storedStates returns the states that the records of the selected keys can have. The record of a
-// key that has expired says active, although the key is deactivated.
-func storedStates(states []fsm.KeyState) []fsm.KeyState {
-	if slices.Contains(states, fsm.KeyDeactivated) && !slices.Contains(states, fsm.KeyActive) {
-		return append(slices.Clone(states), fsm.KeyActive)
-	}
-	return states
+func (c *call) listCursors(o ListOptions) (cursorCipher, error) {
+	cursors, err := c.newCursorCipher(FindOptions{})
+	cursors.search = fmt.Appendf(nil, "keys by %q", o.Sort)
+	return cursors, err
 }
 
-// matcher reports whether a search finds the key. A nil matcher stands for a search that finds all
+// matcher reports whether a search finds a key. A nil matcher stands for a search that finds all
 // keys.
-type matcher func(fsm.Key) bool
+type matcher = func(name string, aliases []string) bool
 
 // parseSearch parses a search such as "not:alias:paid". A search finds the keys that have the text
 // in their name or in an alias, in upper or lower case. Prefixes change that:
@@ -241,82 +286,24 @@ func parseSearch(s string) (_ matcher, name string, _ error) {
 		value = strings.ToLower(value)
 		return value == text || !exact && strings.Contains(value, text)
 	}
-	return func(k fsm.Key) bool {
-		found := !onlyAlias && match(k.Metadata.Name) || !onlyName && slices.ContainsFunc(k.Metadata.Aliases, match)
+	return func(name string, aliases []string) bool {
+		found := !onlyAlias && match(name) || !onlyName && slices.ContainsFunc(aliases, match)
 		return found != not
 	}, name, nil
 }
 
-// sortKeyFunc returns the sort key of a key. Keys are sorted by comparing these strings.
-type sortKeyFunc func(fsm.Key) string
-
 // parseSort parses the value of ListOptions.Sort. It returns nil if s is "".
-func parseSort(s string) (sortKeyFunc, error) {
+func parseSort(s string) (order keylist.Order, _ error) {
 	if s == "" {
 		return nil, nil
 	}
-	var orders []sortKeyFunc
-	seen := map[string]bool{}
-	for _, property := range strings.Split(s, ",") {
-		name, descending := strings.CutPrefix(property, "-")
-		order := sortKeyOf(name)
-		if order == nil || seen[name] {
-			return nil, ErrBadQuery.WithDetail("sort: cannot sort by %q, or it appears twice", Printable(property))
+	for text := range strings.SplitSeq(s, ",") {
+		name, descending := strings.CutPrefix(text, "-")
+		p, isKnown := keyProperties[name]
+		if !isKnown || slices.ContainsFunc(order, func(earlier keylist.Sort) bool { return earlier.By == p }) {
+			return nil, ErrBadQuery.WithDetail("sort: cannot sort by %q, or it appears twice", Printable(text))
 		}
-		seen[name] = true
-		if descending {
-			ascending := order
-			order = func(k fsm.Key) string { return inverted(ascending(k)) }
-		}
-		orders = append(orders, order)
+		order = append(order, keylist.Sort{By: p, Descending: descending})
 	}
-	return func(k fsm.Key) string {
-		var by strings.Builder
-		for _, order := range orders {
-			by.WriteString(order(k))
-		}
-		return by.String()
-	}, nil
-}
-
-// inverted returns a sort key for the opposite order. This works only because no sort key of a
-// property is a prefix of another sort key of the same property.
-func inverted(s string) string {
-	b := []byte(s)
-	for i := range b {
-		b[i] = ^b[i]
-	}
-	return string(b)
-}
-
-// sortKeyOf returns the sort key function of a property, or nil if keys cannot be sorted by it.
-func sortKeyOf(property string) sortKeyFunc {
-	number := func(f func(fsm.Key) int64) sortKeyFunc {
-		return func(k fsm.Key) string {
-			return string(binary.BigEndian.AppendUint64(nil, uint64(f(k))^1<<63)) // so that negative numbers come first
-		}
-	}
-	if dateOf := keyDates[property]; dateOf != nil {
-		return number(func(k fsm.Key) int64 { return int64(dateOf(k)) })
-	}
-	switch property {
-	case "id":
-		return func(k fsm.Key) string { return string(k.ID[:]) }
-	case "name":
-		return func(k fsm.Key) string { return k.Metadata.Name + "\x00" } // no name contains this byte
-	case "state":
-		return number(func(k fsm.Key) int64 { return int64(k.State) })
-	case "extractable":
-		return number(func(k fsm.Key) int64 { return boolToInt(k.Metadata.Extractable) })
-	case "imported":
-		return number(func(k fsm.Key) int64 { return boolToInt(k.CurrentVersion().Imported) })
-	}
-	return nil
-}
-
-func boolToInt(b bool) int64 {
-	if b {
-		return 1
-	}
-	return 0
+	return order, nil
 }

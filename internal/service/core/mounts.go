@@ -168,7 +168,7 @@ func (s *Service) DisableMount(ctx context.Context, caller Caller, path string) 
 	return s.changeMounts(ctx, caller, ActionDisableMount, path, nil, func(c *call, u *fsm.UpdateInstance) error {
 		if path == fsm.DefaultMount {
 			result := errUnchanged
-			err := c.eachNameInMount(func(string, fsm.ID) bool { result = fsm.ErrMountNotEmpty; return false })
+			err := c.eachNameInMount("", func(string) bool { result = fsm.ErrMountNotEmpty; return false })
 			return cmp.Or(err, result)
 		}
 		m, found, err := c.managedMount(&u.Settings, path)

@@ -114,57 +114,36 @@ func (s *Service) TransitNames(ctx context.Context, caller Caller, after string,
 		return nil, false, err
 	}
 	defer c.end()
-	type named struct {
-		name string
-		id   fsm.ID
-	}
-	var first []named
-	limit, isComplete = min(max(limit, 1), MaxTransitNames), true
-	cut := func() {
-		if slices.SortFunc(first, func(a, b named) int { return strings.Compare(a.name, b.name) }); len(first) > limit {
-			first, isComplete = first[:limit], false
+	names, limit, isComplete = []string{}, min(max(limit, 1), MaxTransitNames), true
+	err = c.eachNameInMount(after, func(name string) bool {
+		if isComplete = len(names) < limit; isComplete {
+			names = append(names, name)
 		}
-	}
-	err = c.eachNameInMount(func(name string, id fsm.ID) bool {
-		if name > after {
-			first = append(first, named{name, id})
-		}
-		if len(first) > 2*MaxTransitNames {
-			cut()
-		}
-		return true
+		return isComplete
 	})
-	cut()
-	names = []string{}
-	for i := 0; err == nil && i < len(first); i++ {
-		var key fsm.Key
-		key, err = c.authorizedKey(FormatID(first[i].id)) // checks that the record is authentic, see List
-		if err == nil && slices.Contains(c.namesOf(key), first[i].name) {
-			names = append(names, first[i].name)
-		}
-	}
 	if err == nil && len(names) == 0 && c.hasVaultDefaults {
 		err = ErrKeyNotFound.WithDetail("the mount has no keys")
 	}
 	return names, isComplete, err
 }
 
-// eachNameInMount calls visit for the names in the caller's mount that the caller may list, until
-// that returns false.
-func (c *call) eachNameInMount(visit func(name string, id fsm.ID) bool) error {
-	seen, filter := 0, fsm.KeyFilter{Extractable: new(false), KeyRing: c.caller.KeyRing}
-	if c.caller.Mount != "" {
-		filter.Prefix = c.caller.Mount + "/"
+// eachNameInMount calls visit for the sorted names after a name that the caller may list in its
+// mount, until visit returns false.
+func (c *call) eachNameInMount(after string, visit func(name string) bool) error {
+	scope, err := c.listScope()
+	if err != nil {
+		return err
 	}
-	return TranslateError(c.view.Keys(filter, func(key fsm.Key) (bool, error) {
-		if seen++; seen%cancelCheckInterval == 0 && c.ctx.Err() != nil {
-			return false, c.ctx.Err()
+	view := c.view.Clone() // lookupKey may replace that of the call
+	defer view.Close()
+	scanErr := view.NamesInMount(c.ctx, scope, cmp.Or(c.caller.Mount, fsm.DefaultMount), after, func(name string, id fsm.ID) bool {
+		var key fsm.Key
+		if key, err = c.lookupKey(FormatID(id)); err != nil { // checks that the record is authentic, see List
+			return false
 		}
-		for _, name := range c.namesOf(key) {
-			if c.isAllowedOn(ActionList, key) && !visit(name, key.ID) {
-				return false, nil
-			}
-		}
-		return true, nil
-	}))
+		isListed := c.isAllowedOn(ActionList, key) && key.State != Destroyed && !key.Metadata.Extractable &&
+			(c.caller.KeyRing == "" || key.Metadata.KeyRing == c.caller.KeyRing) && slices.Contains(c.namesOf(key), name)
+		return !isListed || visit(name)
+	})
+	return cmp.Or(err, TranslateError(scanErr))
 }
