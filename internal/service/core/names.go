@@ -3,6 +3,7 @@ package core
 import (
 	"cmp"
 	"context"
+	"errors"
 	"regexp"
 	"slices"
 	"strings"
@@ -139,7 +140,10 @@ func (c *call) eachNameInMount(after string, visit func(name string) bool) error
 	scanErr := view.NamesInMount(c.ctx, scope, cmp.Or(c.caller.Mount, fsm.DefaultMount), after, func(name string, id fsm.ID) bool {
 		var key fsm.Key
 		if key, err = c.lookupKey(FormatID(id)); err != nil { // checks that the record is authentic, see List
-			return false
+			if errors.Is(err, ErrKeyNotFound) { // it was purged meanwhile
+				err = nil
+			}
+			return err == nil
 		}
 		isListed := c.isAllowedOn(ActionList, key) && key.State != Destroyed && !key.Metadata.Extractable &&
 			(c.caller.KeyRing == "" || key.Metadata.KeyRing == c.caller.KeyRing) && slices.Contains(c.namesOf(key), name)
