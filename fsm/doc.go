@@ -10,12 +10,13 @@
 //
 //   - The store: apply.go applies an entry in a transaction (tx.go). records_io.go has the layout
 //     in Pebble, and view.go, snapshot.go and digest.go read it.
-//   - Keys: keys.go and key_*.go, with the policies of the instance in instance.go. transit.go,
+//   - Keys: keys.go and key_*.go, with the policies of the instance in instance.go, and its
+//     key rings in key_rings.go. transit.go,
 //     migration.go and data_keys.go have what transit keys and copied keys add.
 //   - Indexes: indexes.go builds them after an upgrade. key_list_index.go has the one for lists of
 //     keys, and key_list.go reads it.
 //   - Records of services: records.go and record_changes.go serve all kinds. What is special to one
-//     service is in vaults.go, ep11.go or kmip.go. No other file names a kind.
+//     service is in vaults.go, ep11.go, kmip.go or key_rings.go. No other file names a kind.
 //   - Access: api_keys.go, bearer_tokens.go, sign_in.go and revocations.go.
 //   - The cluster: cluster.go with the feature levels, units.go and notifications.go.
 //   - Orders: order.go accepts one, statement.go collects its evidence, and rotation.go takes its

@@ -10,7 +10,7 @@ const DefaultKeyRing = "default"
 // means. Until the first UpdateInstance it is the zero value.
 type InstanceSettings struct {
 	Revision    uint64           `cbor:"1,keyasint"`           // grows with each change
-	KeyRings    []KeyRing        `cbor:"2,keyasint,omitempty"` // the oldest first
+	KeyRings    []KeyRing        `cbor:"2,keyasint,omitempty"` // those without a record, the oldest first
 	Policies    InstancePolicies `cbor:"3,keyasint,omitzero"`
 	ImportToken ImportToken      `cbor:"4,keyasint,omitzero"`
 	// RecentChanges has the changes that a client may still repeat, the oldest first.
@@ -18,7 +18,7 @@ type InstanceSettings struct {
 	Tag           AuthTag  `cbor:"6,keyasint"` // authenticates the record, see AuthTag
 
 	// The next two need TransitLevel.
-	Mounts []Mount `cbor:"7,keyasint,omitempty"` // the oldest first
+	Mounts []Mount `cbor:"7,keyasint,omitempty"` // those without a record, the oldest first
 	// WrappingKey is the wrapping key that all key rings share below AuthorityLevel; zero: none.
 	WrappingKey ID `cbor:"8,keyasint,omitzero"`
 
@@ -115,7 +115,8 @@ func (p MechanismPolicy) isSet() bool {
 	return p.Profile != "" || p.Add != nil || p.Remove != nil || p.Updated != Change{}
 }
 
-// HasKeyRing reports whether the instance has a key ring with this name.
+// HasKeyRing reports whether the settings have a key ring with this name. View.KeyRing also finds
+// those that have a record.
 func (s *InstanceSettings) HasKeyRing(name string) bool {
 	return name == DefaultKeyRing || slices.ContainsFunc(s.KeyRings, func(r KeyRing) bool { return r.Name == name })
 }
@@ -158,6 +159,10 @@ type UpdateInstance struct {
 	At        Time        `cbor:"5,keyasint"`
 	// WrappingKey is like TokenKey, for InstanceSettings.WrappingKey or the last of WrappingKeys.
 	WrappingKey *CreateKey `cbor:"6,keyasint,omitempty"`
+	// Either Put or Delete can change the record of a key ring or a mount, as in ChangeVaults. The
+	// fields above treat its content as a part of Settings. Both need IndexLevel.
+	Put *VaultRecord `cbor:"7,keyasint,omitempty"`
+	Delete *RecordRevision `cbor:"8,keyasint,omitempty"`
 }
 
 func (c *UpdateInstance) proposedAt() Time { return c.At }
@@ -183,23 +188,28 @@ func (c *UpdateInstance) levelOfContent() uint32 {
 		levelIf(len(s.Mounts) > 0 || s.WrappingKey != ID{}, TransitLevel),
 		levelIf(s.Policies.TransitExport != Policy{} || s.Policies.VaultDefaults != Policy{}, TransitLevel),
 		levelIf(len(s.WrappingKeys) > 0, AuthorityLevel),
+		levelIf(c.Put != nil || c.Delete != nil, IndexLevel),
 	)
 }
 
 func (c *UpdateInstance) apply(t *tx) error {
-	before, after := t.control.settings, c.Settings
-	if err := t.checkInstanceRevision(after.Revision - 1); err != nil {
+	if err := t.checkInstanceRevision(c.Settings.Revision - 1); err != nil {
 		return err
 	}
-	t.mutableControl().settings = &after
-	t.put(keyInstance, &after)
+	old, current, err := c.changeRecord(t)
+	if err != nil {
+		return err
+	}
+	before, after := t.control.settings.withRecord(&old), c.Settings.withRecord(&current)
+	t.mutableControl().settings = new(c.Settings)
+	t.put(keyInstance, &c.Settings)
 	if err := c.replaceKey(t, c.TokenKey, before.ImportToken.Key, after.ImportToken.Key); err != nil {
 		return err
 	}
-	if err := c.changeWrappingKeys(t, before); err != nil {
+	if err := c.changeWrappingKeys(t, before, after); err != nil {
 		return err
 	}
-	if err := checkRemovedMounts(t.from, before, &after); err != nil {
+	if err := checkRemovedMounts(t.from, before, after); err != nil {
 		return err
 	}
 	moved, err := c.moveKeys(t)

@@ -48,6 +48,7 @@ func (t *tx) changeKey(before, after *Key) error {
 	if err := t.checkRootKeyUsers(before, after); err != nil {
 		return err
 	}
+	t.noteEntry(before, after)
 	t.storeKey(before, after)
 	t.result.Revision = after.Revision
 	return t.checkCaller(after.Updated.By)

@@ -68,8 +68,12 @@ func (c *UpdateKey) apply(t *tx) error {
 	if err = cmp.Or(err, t.checkTransitLevel(&k)); err != nil {
 		return err
 	}
-	if c.KeyRing != "" && !t.control.settings.HasKeyRing(c.KeyRing) {
-		return ErrKeyRingUnknown.with("%q", c.KeyRing)
+	if c.KeyRing != "" && c.KeyRing != DefaultKeyRing {
+		if _, err := findKeyRing(t.from, t.control.settings, c.KeyRing); errors.Is(err, ErrNotFound) {
+			return ErrKeyRingUnknown.with("%q", c.KeyRing)
+		} else if err != nil {
+			return err
+		}
 	}
 	if c.Sync {
 		if err := checkSync(t.from, c.Key, c.At); err != nil {

@@ -26,12 +26,15 @@ const (
 	KindKMIPAdapter     RecordKind = 10
 	KindKMIPCertificate RecordKind = 11 // of a client
 	KindKMIPObject      RecordKind = 12
+
+	KindKeyRing RecordKind = 13 // see KeyRingSettings
+	KindMount RecordKind = 14 // of the transit interface
 )
 
 // recordKinds describes all kinds of records. A new kind needs only the next number, a name and a
 // level:
 //
-//	13: {name: "note", level: 13},
+//	15: {name: "note", level: 13},
 //
 // The state then assumes that such a record has key material. Backups, increments and rescues keep
 // its newest revision, and it gets a new tag after a break-in. An intake, and a node that sets keys
@@ -67,6 +70,10 @@ var recordKinds = [math.MaxUint8 + 1]kindRow{
 	KindKMIPObject: {name: "KMIP object", level: KMIPLevel, parent: KindKMIPAdapter,
 		naming: nameEndsWithID, hasValidFields: isValidKMIPObject, isDestroyed: hasNoTerms,
 		newKeys: countNewKMIPObject},
+
+	// Package kms, and key_rings.go. Roles name a key ring, so its record gives access.
+	KindKeyRing: {name: "key ring", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
+	KindMount: {name: "mount", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
 }
 
 // kindRow is a row of recordKinds. All columns after level are optional.
@@ -90,6 +97,7 @@ type kindRow struct {
 	isBookkeeping  bool   // a change causes no increment and no clean-up, and a loss no report
 	isKnownByName  bool   // the cluster makes it by itself, and each history with another id
 	isReadOften    bool   // every call of a client reads the same record
+	isSetting bool // it is a part of the settings of the instance, see UpdateInstance.Put
 
 	// hasValidFields checks RootKey, RootVersion and Terms. nil: they must be empty.
 	hasValidFields func(*VaultRecord) bool

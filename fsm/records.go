@@ -98,6 +98,7 @@ func (r *VaultRecord) indexKeys() [][]byte {
 	if r.Due != 0 {
 		keys = append(keys, dbKey(prefixRecordDue, u64(uint64(r.Due)), r.ID[:]))
 	}
+	keys = append(keys, r.keyRingIndexKeys()...)
 	return append(keys, r.kmipIndexKeys()...)
 }
 

@@ -192,7 +192,7 @@ func subjectsOf(command Command) (keys [][]byte) {
 		keys = append(append(keys, dbKey(prefixLastTaken)), subjectsOf(c.asPut())...)
 	case *UpdateInstance:
 		add(prefixKey, c.changedKeys()...)
-		keys = append(keys, keyInstance)
+		keys = append(append(keys, keyInstance), subjectsOf(c.asRecordChange())...)
 	case *DeleteAPIKey:
 		add(prefixAPIKey, c.ID)
 	case *RevokeCertificate:
@@ -267,6 +267,7 @@ func (m *filler) redo(command Command) {
 		m.redoTake(c)
 	case *UpdateInstance:
 		m.putSettings(&c.Settings, fromLog)
+		m.redoRecords(c.asRecordChange())
 		for _, move := range c.MovedKeys {
 			m.redoKey(&move)
 		}

@@ -348,6 +348,11 @@ func (m *filler) checkTags() {
 				m.warn("policies, key rings and mounts of the instance", ID{}, "", "they are REMOVED, since their tag is not valid: set them again")
 				return
 			}
+			if r, ok := s.record.(*VaultRecord); ok && r.Kind.row().isSetting { // every call of its team needs it
+				m.remove(key)
+				m.warn(r.Kind.row().name, r.ID, r.Name, "it is REMOVED, since its tag is not valid: create it again")
+				return
+			}
 			kind := cmp.Or(map[byte]string{prefixKey: "key", prefixAPIKey: "API key", prefixSignIn: "sign-in rule or issuer"}[prefix], "record")
 			m.noteLoss(kind, idAtEnd(key), "", "nobody can use it, since its tag is not valid")
 		})
@@ -492,7 +497,7 @@ func (m *filler) indexKeys() map[ID]*Key {
 
 // indexRecords builds the indexes and counts of vault records again.
 func (m *filler) indexRecords() {
-	m.clear(prefixRecordName, prefixRecordUser, prefixRecordDue, prefixRecordTerm, prefixRootKeyUser, prefixObjectCount)
+	m.clear(prefixRecordName, prefixRecordUser, prefixRecordDue, prefixRecordTerm, prefixRootKeyUser, prefixObjectCount, prefixKeyRing)
 	objects := countsByAdapter{}
 	eachRecord(m.mender, m.db, prefixVaultRecord, func(_ []byte, r *VaultRecord) {
 		for _, key := range r.indexKeys() {
@@ -501,6 +506,7 @@ func (m *filler) indexRecords() {
 		m.set(r.nameKey(), r.nameValue())
 		objects.add(r)
 	})
+	m.countKeyRings()
 	for adapter, counts := range objects {
 		m.put(dbKey(prefixObjectCount, adapter[:]), counts)
 	}

@@ -130,6 +130,9 @@ func (m *mender) warnOfHoles() {
 			m.warn(a.kind, ID{}, "", "some may be lost or out of date; "+a.advice)
 		}
 	}
+	if m.hasHoleIn(prefixVaultRecord) && m.mayLackKeyRings() {
+		m.warn("key rings and mounts", ID{}, "", "some may be lost or out of date; create the missing ones again, and check their limits")
+	}
 }
 
 // patch changes the copied records so that a store can open them, and apply the log. The counts of
@@ -154,6 +157,7 @@ func (r *Salvaged) patch(committed uint64) {
 			r.hasHoleIn(slices.DeleteFunc(indexPrefixes(), func(p byte) bool { return p == prefixList })...) // no command reads those entries
 		r.patchOrders()
 		r.patchLockout()
+		r.mayDiffer = r.mayDiffer || r.mayLackKeyRings()
 		r.scan(r.db, dbKey(prefixPurged), func(key, _ []byte) {
 			if !r.has(dbKey(prefixKey, key[1:])) { // SweepPurged would stop the store
 				r.remove(key)

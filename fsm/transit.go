@@ -73,7 +73,8 @@ type Mount struct {
 	MaxLease     uint32 `cbor:"8,keyasint,omitzero"`
 }
 
-// Mount returns the mount with this path, and whether the instance has it.
+// Mount returns the mount with this path, and whether the settings have it. View.Mount also finds
+// those that have a record.
 func (s *InstanceSettings) Mount(path string) (Mount, bool) {
 	if i := slices.IndexFunc(s.Mounts, func(m Mount) bool { return m.Path == path }); i >= 0 {
 		return s.Mounts[i], true

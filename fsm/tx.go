@@ -24,6 +24,8 @@ type tx struct {
 	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
 	err                             error                                // an error of put or of the cutover, which stops the node
 
+	enteredRings []string // see noteEntry
+
 	lookup        keyLookup
 	checkedCaller string // the last caller whose API key checkCaller found
 	bringsNewTags bool   // see noteNewTag
@@ -51,7 +53,10 @@ func (t *tx) apply(command Command) error {
 			return err
 		}
 	}
-	return command.apply(t)
+	if err := command.apply(t); err != nil {
+		return err
+	}
+	return t.checkMaxKeys()
 }
 
 // mutableControl returns the control records, which the caller can change. write stores only

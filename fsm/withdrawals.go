@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"slices"
 )
 
 // Withdrawals names the revocations and deletions that a later state has, and that a restore of the
@@ -21,11 +20,9 @@ func (v *View) Withdrawals(later *View, visit func(text string)) error {
 	say(!bytes.Equal(before.cluster.Administrators, after.cluster.Administrators), "the administrators were changed")
 	say(before.retirement.BreakIn != after.retirement.BreakIn, "the master key was rotated after a break-in")
 	say(!reflect.DeepEqual(before.settings.Policies, after.settings.Policies), "the policies of the instance were changed")
-	for _, ring := range before.settings.KeyRings {
-		say(!slices.ContainsFunc(after.settings.KeyRings, func(r KeyRing) bool { return r.Name == ring.Name }), "key ring %q was deleted", ring.Name)
-	}
 	from, to := v.snap.get(), later.snap.get()
 	return errors.Join(
+		v.keyRingWithdrawals(later, say),
 		eachDifference(to, from, prefixRevocation, func(_ []byte, r, was Revocation) {
 			say(was.Key != r.Key, "the certificate %v of %q was revoked", r.Key, r.Owner)
 		}),

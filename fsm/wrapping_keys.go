@@ -16,14 +16,22 @@ type WrappingKey struct {
 	Key     ID     `cbor:"2,keyasint"`
 }
 
+// wrappingKeys returns those that the record of a key ring names.
+func (r *VaultRecord) wrappingKeys() (keys []WrappingKey) {
+	for _, id := range r.KeyRingSettings().WrappingKeys {
+		keys = append(keys, WrappingKey{r.Name, id})
+	}
+	return keys
+}
+
 // WrappingKeyGrace is how long after the next cutover a wrapping key still opens imports.
 const WrappingKeyGrace = time.Hour
 
 // changeWrappingKeys creates the wrapping key that the settings newly name, and purges those that
 // they no longer name.
-func (c *UpdateInstance) changeWrappingKeys(t *tx, before *InstanceSettings) error {
-	previous, next := before.WrappingKey, c.Settings.WrappingKey
-	for _, w := range c.Settings.WrappingKeys {
+func (c *UpdateInstance) changeWrappingKeys(t *tx, before, after *InstanceSettings) error {
+	previous, next := before.WrappingKey, after.WrappingKey
+	for _, w := range after.WrappingKeys {
 		switch {
 		case slices.Contains(before.WrappingKeys, w):
 		case previous != next:
@@ -34,7 +42,7 @@ func (c *UpdateInstance) changeWrappingKeys(t *tx, before *InstanceSettings) err
 	}
 	err := c.replaceKey(t, c.WrappingKey, previous, next)
 	for _, w := range before.WrappingKeys {
-		if err == nil && !slices.Contains(c.Settings.WrappingKeys, w) {
+		if err == nil && !slices.Contains(after.WrappingKeys, w) {
 			err = t.purgeOwnedKey(w.Key, ClassSystem, Change{At: c.At, By: c.By})
 		}
 	}
@@ -51,7 +59,13 @@ func (t *tx) retireTransportKeys(o *order.Order, at Time) (err error) {
 	if !keeps || s.ImportToken.Expires < at {
 		err = t.purgeOwnedKey(s.ImportToken.Key, ClassSystem, by)
 	}
-	for _, w := range append([]WrappingKey{{Key: s.WrappingKey}}, s.WrappingKeys...) {
+	all := append([]WrappingKey{{Key: s.WrappingKey}}, s.WrappingKeys...)
+	err = errors.Join(err, scanPrefix(t.from, ringKey(ringWrappingKeys, ""), func(entry, _ []byte) (bool, error) {
+		r, err := recordOfEntry(t.from, entry)
+		all = append(all, r.wrappingKeys()...)
+		return true, err
+	}))
+	for _, w := range all {
 		k, _ := t.key(w.Key, 0) // both branches read it again
 		if retired := k.CurrentVersion().Retired; !keeps || retired != 0 && at-retired >= Time(WrappingKeyGrace) {
 			err = errors.Join(err, t.purgeOwnedKey(w.Key, ClassSystem, by))

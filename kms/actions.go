@@ -101,6 +101,7 @@ const (
 	ActionListKeyRings        = core.ActionListKeyRings
 	ActionCreateKeyRing       = core.ActionCreateKeyRing
 	ActionDeleteKeyRing       = core.ActionDeleteKeyRing
+	ActionSetKeyRingLimits = core.ActionSetKeyRingLimits
 	ActionCreateImportToken   = core.ActionCreateImportToken
 	ActionGetImportToken      = core.ActionGetImportToken
 	ActionGetInstancePolicies = core.ActionGetInstancePolicies

@@ -75,8 +75,32 @@ func DefaultPrivateNetworks() (networks []netip.Prefix) { return core.DefaultPri
 // ByOrchestrator is the author of the changes that the orchestrator makes.
 const ByOrchestrator = core.ByOrchestrator
 
-// MaxKeyRings is the largest number of key rings besides the default one.
-const MaxKeyRings = core.MaxKeyRings
+// The largest number of key rings besides the default one.
+const (
+	MaxKeyRings = core.MaxKeyRings // below feature level 13
+	MaxIndexedKeyRings = core.MaxIndexedKeyRings
+)
+
+// KeyRingLimits limit the rate of calls on each node, and the number of keys.
+type KeyRingLimits = core.KeyRingLimits
+
+// The highest values of KeyRingLimits.
+const (
+	MaxKeyRingRate = core.MaxKeyRingRate
+	MaxKeyRingKeys = core.MaxKeyRingKeys
+)
+
+// KeyRingLimitChanges change the KeyRingLimits. A nil field changes nothing, and 0 removes a limit.
+type KeyRingLimitChanges = core.KeyRingLimitChanges
+
+// KeyRingQuery selects a page of key rings. The zero value selects all.
+type KeyRingQuery = core.KeyRingQuery
+
+// KeyRingPage is a page of key rings.
+type KeyRingPage = core.KeyRingPage
+
+// KeyRingStatus is a key ring with its limits.
+type KeyRingStatus = core.KeyRingStatus
 
 // DefaultKeyRing is the key ring of a new key if its caller names no other. It cannot be deleted.
 const DefaultKeyRing = core.DefaultKeyRing

@@ -133,7 +133,7 @@ func TestRoles(t *testing.T) {
 	})
 	managers := slices.Concat(writers, ofMounts, slices.Collect(maps.Keys(ofTeams)), slices.Collect(maps.Keys(ofIssuersAndAudit)), []kms.Action{
 		kms.ActionDelete, kms.ActionRestore, kms.ActionRestoreMaterial, kms.ActionRestoreUnprovenMaterial, kms.ActionCreateAPIKey, kms.ActionDeleteAPIKey,
-		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
+		kms.ActionDisable, kms.ActionEnable, kms.ActionSetMinVersion, kms.ActionSetKeyRing, kms.ActionDeleteKeyRing, kms.ActionSetKeyRingLimits, kms.ActionCreateWithPolicies, kms.ActionSetKeyPolicies,
 		kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies, kms.ActionTrim, kms.ActionExport,
 		kms.ActionCopyKey, kms.ActionSetBridge, kms.ActionProveBridge,
 	})
@@ -142,7 +142,7 @@ func TestRoles(t *testing.T) {
 	}
 	ofInstance := []kms.Action{
 		kms.ActionPutIssuer, kms.ActionDeleteIssuer, kms.ActionReadAudit, kms.ActionClusterRead, kms.ActionDismissNotifications,
-		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
+		kms.ActionCreateKeyRing, kms.ActionDeleteKeyRing, kms.ActionSetKeyRingLimits, kms.ActionGetInstancePolicies, kms.ActionSetInstancePolicies,
 	}
 	ofInstance = slices.AppendSeq(ofInstance, maps.Keys(ofMigration))
 	ofRing := slices.Concat(ofInstance, ofMounts, slices.Collect(maps.Keys(ofTeams)), []kms.Action{
@@ -238,6 +238,7 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		kms.ActionDeleteRegistration:  func(w caller, key string) error { return s.DeleteRegistration(ctx, w, key, "") },
 		kms.ActionListKeyRings:        func(w caller, _ string) error { return errorOf(s.KeyRings(ctx, w)) },
 		kms.ActionCreateKeyRing:       func(w caller, _ string) error { return s.CreateKeyRing(ctx, w, "") },
+		kms.ActionSetKeyRingLimits: func(w caller, _ string) error { return s.SetKeyRingLimits(ctx, w, "", kms.KeyRingLimitChanges{}) },
 		kms.ActionDeleteKeyRing:       func(w caller, _ string) error { return s.DeleteKeyRing(ctx, w, "", false) },
 		kms.ActionCreateImportToken:   func(w caller, _ string) error { return errorOf(s.CreateImportToken(ctx, w, 1, 0)) },
 		kms.ActionGetImportToken:      func(w caller, _ string) error { return errorOf(s.RetrieveImportToken(ctx, w)) },

@@ -36,7 +36,7 @@ func newRegistry(n *Node) (*prometheus.Registry, error) {
 		return nil, err
 	}
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), nodeCollector{n},
-		n.requestMetrics.counts, n.requestMetrics.durations, n.requestMetrics.keyUses)
+		n.requestMetrics.counts, n.requestMetrics.durations, n.requestMetrics.keyUses, n.requestMetrics.refusals)
 	return registry, nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"net/http"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -17,13 +18,16 @@ import (
 
 // requestMetrics counts the requests to the key interface and the administration interface, and
 // measures how long they take. The names of calls come from the tables of endpoints. The only other
-// label is the name of an existing key ring. So the number of labels is limited.
+// label is the name of a key ring, see keyRingLabels. So the number of labels is limited.
 type requestMetrics struct {
 	counts    *prometheus.CounterVec
 	durations *prometheus.HistogramVec
 	keyUses   *prometheus.CounterVec // only while the instance has the policy metrics
 	calls     *http.ServeMux         // finds the callName of a request, also of one that is rejected before it reaches its endpoint
 	protocols route.Protocols
+
+	refusals *prometheus.CounterVec // by the limits of key rings
+	usedRings, refusedRings keyRingLabels
 }
 
 // callName is the value of the label "call". It is an http.Handler only so that an http.ServeMux
@@ -44,8 +48,13 @@ func newRequestMetrics() *requestMetrics {
 		keyUses: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "tumbler_key_calls_total", Help: "Authorized calls with one key while the instance has the policy metrics, by key ring and call.",
 		}, []string{"key_ring", "call"}),
+		refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "tumbler_key_ring_refusals_total", Help: "Calls that a limit of a key ring has refused, by limit, and with the policy metrics by key ring.",
+		}, []string{"key_ring", "limit"}),
 		calls: http.NewServeMux(),
 	}
+	m.refusals.WithLabelValues("", "rate") // so that the first refusal is an increase
+	m.refusals.WithLabelValues("", "keys")
 	for _, path := range rest.SignInPaths() {
 		m.calls.Handle("POST "+path, callName(kms.ActionIssueToken))
 	}
@@ -70,7 +79,40 @@ func (m *requestMetrics) nameCalls(protocols route.Protocols) {
 
 // countKeyUse counts one use of a key, by key ring and action.
 func (m *requestMetrics) countKeyUse(keyRing string, action kms.Action) {
-	m.keyUses.WithLabelValues(keyRing, string(action)).Inc()
+	m.keyUses.WithLabelValues(m.usedRings.of(keyRing), string(action)).Inc()
+}
+
+// countRefusal counts a call that a limit of a key ring has refused.
+func (m *requestMetrics) countRefusal(keyRing, limit string) {
+	m.refusals.WithLabelValues(m.refusedRings.of(keyRing), limit).Inc()
+}
+
+// A metric names the first maxKeyRingLabels key rings that it counts. The rest share a label that
+// no key ring can have as its name.
+const (
+	maxKeyRingLabels = 200
+	otherKeyRings = "(other)"
+)
+
+// keyRingLabels bounds the values of one metric's label key_ring. It is safe for concurrent use.
+type keyRingLabels struct {
+	mu sync.Mutex
+	known map[string]bool
+}
+
+func (l *keyRingLabels) of(keyRing string) string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch {
+	case keyRing == "" || l.known[keyRing]:
+	case len(l.known) == maxKeyRingLabels:
+		return otherKeyRings
+	case l.known == nil:
+		l.known = map[string]bool{keyRing: true}
+	default:
+		l.known[keyRing] = true
+	}
+	return keyRing
 }
 
 // statusClientGone is the label of a request that failed after its client had left. The node has

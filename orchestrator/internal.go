@@ -152,10 +152,11 @@ func (c *call) purgeDeletedRootKeys(k *Key) error {
 
 func (s internalKeystore) Ping(ctx context.Context) error {
 	return s.service.own(ctx, false, func(c *call) error {
-		if !c.View().InstanceSettings().HasKeyRing(s.keyRing) {
+		_, err := c.View().KeyRing(s.keyRing)
+		if errors.Is(err, fsm.ErrNotFound) {
 			return kms.ErrKeyRingNotFound.WithDetail("there is no key ring %q", s.keyRing).WithCause(keystore.ErrConfiguration)
 		}
-		return nil
+		return err
 	})
 }
 

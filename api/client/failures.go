@@ -44,6 +44,9 @@ func shouldTryNext(err error, e effect) bool {
 		return true
 	}
 	status, didNothing := a.responseStatus()
+	if HasReason(err, ReasonKeyRingRate) {
+		return false // the node is sound, and transport.call waits for it
+	}
 	if status == http.StatusTooManyRequests || HasReason(err, ReasonRecoveryUnit) {
 		return true // nothing was done
 	}

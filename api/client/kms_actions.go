@@ -65,39 +65,6 @@ func (k *KMS) DeleteAlias(ctx context.Context, idOrAlias, alias string) error {
 	return k.change(ctx, http.MethodDelete, keyPath(idOrAlias, "aliases", alias), nil)
 }
 
-// DefaultKeyRing is the key ring that every instance has.
-const DefaultKeyRing = "default"
-
-// KeyRing is a group of keys, for which an API key can have roles.
-type KeyRing struct {
-	ID           string     `json:"id"`
-	CreationDate *time.Time `json:"creationDate,omitempty"`
-	CreatedBy    string     `json:"createdBy,omitempty"`
-}
-
-// KeyRings returns the key ring "default" and the at most 50 others, as far as the caller's roles
-// cover them.
-func (k *KMS) KeyRings(ctx context.Context) ([]KeyRing, error) {
-	rings, _, err := listPage[KeyRing](ctx, k, request{path: "/key_rings", query: ListOptions{Limit: 100}.query()}, false)
-	return rings, err
-}
-
-// CreateKeyRing creates a key ring. Its id has 2 to 100 letters, digits and hyphens.
-func (k *KMS) CreateKeyRing(ctx context.Context, id string) error {
-	return k.change(ctx, http.MethodPost, "/key_rings/"+url.PathEscape(id), nil)
-}
-
-// DeleteKeyRing deletes a key ring that has no keys. With force it may have deleted keys, which
-// move to the key ring "default".
-func (k *KMS) DeleteKeyRing(ctx context.Context, id string, force bool) error {
-	return k.call(ctx, request{method: http.MethodDelete, path: "/key_rings/" + url.PathEscape(id), query: forceQuery(force), effect: nonIdempotent}, nil, nil)
-}
-
-// SetKeyRing moves a key to another key ring. The caller needs the role Manager for both.
-func (k *KMS) SetKeyRing(ctx context.Context, idOrAlias, ring string) error {
-	return k.change(ctx, http.MethodPatch, keyPath(idOrAlias), map[string]string{"keyRingID": ring})
-}
-
 func forceQuery(force bool) url.Values {
 	if !force {
 		return nil

@@ -11,6 +11,7 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"slices"
+	"strconv"
 	"sync/atomic"
 	"time"
 
@@ -87,10 +88,23 @@ const (
 	busyRetryDelay  = time.Second // pause between two tries
 )
 
+// maxRateWait is how long call waits in all for the rate of a key ring. It must stay short enough
+// for the cluster to recognize each of maxRepeats repetitions.
+const maxRateWait = 90 * time.Second
+
+// rateError is an answer with ReasonKeyRingRate, and the pause that the node asks for.
+type rateError struct {
+	error
+	wait time.Duration
+}
+
+func (e rateError) Unwrap() error { return e.error }
+
 // call sends a request until a node has answered it, and decodes the answer into result unless that
 // is nil.
 func (t *transport) call(ctx context.Context, r request, result any) error {
-	for try := 1; ; try++ {
+	busy, waited := 0, time.Duration(0)
+	for {
 		var got reply
 		err := t.tryAddresses(ctx, r, func(node int, r request) (sent bool, err error) {
 			got, err = t.callNode(ctx, node, r)
@@ -105,10 +119,13 @@ func (t *transport) call(ctx context.Context, r request, result any) error {
 					err)
 			}
 		}
-		if !isBusy(err) || try == maxBusyAttempts {
-			return err
+		pause := busyRetryDelay
+		if limited, ok := errors.AsType[rateError](err); ok {
+			pause, waited, err = limited.wait, waited+limited.wait, limited.error
+		} else {
+			busy++
 		}
-		if !retry.Sleep(ctx, busyRetryDelay) {
+		if !isBusy(err) || busy == maxBusyAttempts || waited > maxRateWait || !retry.Sleep(ctx, pause) {
 			return err
 		}
 	}
@@ -334,7 +351,11 @@ func (t *transport) send(ctx context.Context, address string, r request) (_ *htt
 	if err != nil {
 		return nil, true, err
 	}
-	return nil, true, r.decodeError(answer, body)
+	if err = r.decodeError(answer, body); HasReason(err, ReasonKeyRingRate) {
+		seconds, _ := strconv.ParseUint(answer.Header.Get("Retry-After"), 10, 16)
+		err = rateError{err, max(busyRetryDelay, time.Duration(seconds)*time.Second)}
+	}
+	return nil, true, err
 }
 
 func readBody(answer *http.Response) ([]byte, error) {

@@ -53,6 +53,7 @@ var formKinds = map[string]formKind{
 	"sync":                   {"Sync resources…", "Sync the resources of $name?", "Sync resources", false, "name", ""},
 
 	"create-ring": {"Create key ring…", "Create a key ring", "Create key ring", false, "", ""},
+	"ring-limits": {"Set limits…", "Limits of the key ring $ring", "Save limits", false, "ring", ""},
 	"delete-ring": {"Delete…", "Delete the key ring $ring?", "Delete key ring", true, "ring", ""},
 
 	"rotation":           {"Change…", "Rotation of new keys", "Save policy", false, "", ""},

@@ -79,6 +79,7 @@ type keysPage struct {
 	State    string   // one of keyStates; "": all that are not deleted
 	KeyRing  string   // "": all
 	KeyRings []string // those that the caller can choose
+	MoreRings bool // they are too many for a list, so the caller types an id
 	Deleted  string   // URL of the same search among deleted keys
 	Filters  []filter
 	Keys     []keyRow
@@ -136,7 +137,8 @@ func (s *Server) showKeys(w http.ResponseWriter, r *request) (err error) {
 	for _, k := range keys {
 		p.Keys = append(p.Keys, newKeyRow(k, p.overview, s.now()))
 	}
-	p.Scripts, p.KeyRings = true, s.hints(r, kms.ActionList).KeyRings
+	choices := s.hints(r, kms.ActionList)
+	p.Scripts, p.KeyRings, p.MoreRings = true, choices.KeyRings, choices.MoreKeyRings
 	if p.Headline = "Keys"; p.overview.Keys > 0 {
 		p.Headline = theme.Sentence(theme.Words(p.overview.Keys, "key"))
 	}

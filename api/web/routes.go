@@ -94,6 +94,7 @@ func (s *Server) pages() []page {
 		get(registrationsPath, kms.ActionListAllRegistrations, 1, s.showRegistrations),
 		get(keyRingsPath, kms.ActionListKeyRings, 1, s.showKeyRings),
 		post(keyRingsPath, kms.ActionCreateKeyRing, 0, "create-ring", s.createKeyRing),
+		post(keyRingsPath+"/limits", kms.ActionSetKeyRingLimits, 0, "ring-limits", s.setKeyRingLimits),
 		post(keyRingsPath+"/delete", kms.ActionDeleteKeyRing, 1, "delete-ring", s.deleteKeyRing),
 
 		get(instancePath, kms.ActionGetInstance, 0, s.showInstance, kms.ActionGetInstancePolicies),

@@ -398,7 +398,7 @@ func (s *Server) reject(w http.ResponseWriter, r *request, err error) call.Rejec
 	}
 	_ = r.entry.End(outcome, string(e.Code)) // the log counts entries that it could not write
 	if e.Status == http.StatusTooManyRequests {
-		w.Header().Set("Retry-After", overload.RetryAfter)
+		w.Header().Set("Retry-After", call.RetryAfter(err))
 	}
 	overload.DrainBody(w, r.Request)
 	switch {

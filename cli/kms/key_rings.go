@@ -1,13 +1,18 @@
 package kms
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"io"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
+	"tumbler/cli/internal/paging"
+	service "tumbler/kms"
 )
 
 func keyRingCommands(s command.Streams) *urfave.Command {
@@ -19,7 +24,7 @@ func keyRingCommands(s command.Streams) *urfave.Command {
 				Name:      "create",
 				Usage:     "Create a key ring",
 				ArgsUsage: "RING",
-				Description: "RING has 2 to 100 letters, digits and -. An instance has the key ring default, and up to 50 others. Each key is in one of them.\n\n" +
+				Description: "RING has 2 to 100 letters, digits and -. An instance has the key ring default, and up to 5,000 others. Each key is in one of them.\n\n" +
 					"Example:\n   tumbler kms key-ring create shop\n   tumbler kms key create --name orders --key-ring shop\n" +
 					"   tumbler kms apikey create --name shop --role Writer --only-key-ring shop",
 				Flags:  flags(),
@@ -27,10 +32,36 @@ func keyRingCommands(s command.Streams) *urfave.Command {
 			},
 			{
 				Name:        "list",
-				Usage:       "List the key rings that your roles cover",
-				Description: "Example:\n   tumbler kms key-ring list",
-				Flags:       flags(),
+				Usage:       "List the key rings that your roles cover, with their limits",
+				Description: "The oldest comes first.\n\nExample:\n   tumbler kms key-ring list\n   tumbler kms key-ring list --limit 100 --offset 200",
+				Flags: flags(
+					command.StringFlag("limit", "`NUMBER` of key rings to list, up to 5000; all by default"),
+					command.StringFlag("offset", "`NUMBER` of key rings to skip"),
+				),
 				Action:      kmsAction(s, listKeyRings),
+			},
+			{
+				Name: "show",
+				Usage: "Show the limits of a key ring",
+				ArgsUsage: "RING",
+				Description: "This needs the role Reader for the key ring.\n\nExample:\n   tumbler kms key-ring show shop",
+				Flags: flags(),
+				Action: kmsAction(s, showKeyRing),
+			},
+			{
+				Name: "set",
+				Usage: "Limit the rate of calls and the number of keys of a key ring",
+				ArgsUsage: "RING",
+				Description: "This needs the role Manager for the instance. A limit that you leave out stays as it is.\n\n" +
+					"The rate is for each node: three operational nodes together serve up to three times as many calls. " +
+					"Each item of a batch counts as a call. A Manager can always disable a key.\n\n" +
+					"The number of keys is for the whole cluster, and leaves out deleted keys. A key ring that has more already keeps them.\n\n" +
+					"Example:\n   tumbler kms key-ring set shop --calls-per-second 500 --max-keys 10000\n   tumbler kms key-ring set shop --calls-per-second 0",
+				Flags: flags(
+					command.StringFlag("calls-per-second", "allow `N` calls per second on each node, up to 1,000,000; 0 removes the limit"),
+					command.StringFlag("max-keys", "allow `N` keys, up to 1,000,000,000; 0 removes the limit"),
+				),
+				Action: kmsAction(s, setKeyRingLimits),
 			},
 			{
 				Name:      "delete",
@@ -70,15 +101,84 @@ func printChange(i *command.Invocation, err error, alreadyDone, changed, unchang
 }
 
 func listKeyRings(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
-	rings, err := kms.KeyRings(ctx)
+	limit, offset, err := paging.Read(i)
+	if err != nil {
+		return err
+	}
+	var rings []client.KeyRing
+	total := 0
+	if limit == 0 && offset == 0 {
+		rings, err = kms.KeyRings(ctx)
+	} else {
+		rings, total, err = kms.KeyRingPage(ctx, limit, offset)
+	}
 	if err != nil {
 		return err
 	}
 	return i.PrintResult(map[string]any{"key_rings": rings}, func(w io.Writer) {
-		t := command.NewTable("KEY RING", "CREATED", "BY")
+		head, columns := []string{"KEY RING", "CREATED", "BY", "CALLS/S PER NODE", "KEYS"}, 3
+		if slices.ContainsFunc(rings, func(r client.KeyRing) bool { return r.Limits != client.KeyRingLimits{} }) {
+			columns = len(head)
+		}
+		t := command.NewTable(head[:columns]...)
 		for _, r := range rings {
-			t.AddRow(r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy))
+			rate, keys := formatLimits(r.Limits)
+			t.AddRow([]string{r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy), rate, keys}[:columns]...)
 		}
 		t.Print(w)
+		paging.PrintRest(w, "key ring", offset, len(rings), total)
 	})
+}
+
+func formatLimits(l client.KeyRingLimits) (rate, keys string) {
+	rate, keys = "no limit", "no limit"
+	if l.CallsPerSecond != 0 {
+		rate = command.FormatCount(l.CallsPerSecond)
+	}
+	if l.MaxKeys != 0 {
+		keys = command.FormatCount(l.Keys) + " of " + command.FormatCount(l.MaxKeys)
+	}
+	return rate, keys
+}
+
+func describeLimits(l client.KeyRingLimits) []string {
+	rate, keys := formatLimits(l)
+	return []string{"Calls per second on each node: " + rate, "Keys: " + keys}
+}
+
+func showKeyRing(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
+	limits, err := kms.KeyRingLimits(ctx, i.Args[0])
+	if err != nil {
+		return err
+	}
+	return i.PrintResult(limits, func(w io.Writer) {
+		for _, line := range describeLimits(limits) {
+			command.PrintLine(w, "%s", line)
+		}
+	})
+}
+
+func setKeyRingLimits(ctx context.Context, i *command.Invocation, kms *client.KMS) error {
+	rate, hasRate, badRate := i.Uint("calls-per-second", 0, service.MaxKeyRingRate)
+	keys, hasKeys, badKeys := i.Uint("max-keys", 0, service.MaxKeyRingKeys)
+	if err := cmp.Or(badRate, badKeys); err != nil {
+		return err
+	} else if !hasRate && !hasKeys {
+		return i.UsageErrorf("give --calls-per-second, --max-keys, or both")
+	}
+	var changes client.KeyRingLimitChanges
+	if hasRate {
+		changes.CallsPerSecond = new(int(rate))
+	}
+	if hasKeys {
+		changes.MaxKeys = new(int(keys))
+	}
+	if err := kms.SetKeyRingLimits(ctx, i.Args[0], changes); err != nil {
+		return err
+	}
+	limits, err := kms.KeyRingLimits(ctx, i.Args[0])
+	if err != nil {
+		return fmt.Errorf("the limits are set, but reading them back failed: %w", err)
+	}
+	return i.PrintOK(limits, describeLimits(limits)...)
 }

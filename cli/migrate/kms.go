@@ -195,6 +195,10 @@ func (m *kmsMove) copyKeyRings(ctx context.Context, keys []oldKey, alsoEmpty boo
 		if !m.result.DryRun {
 			err = m.to.CreateKeyRing(ctx, ring)
 		}
+		if client.HasReason(err, "TOO_MANY_KEY_RINGS_ERR") { // a cluster of an earlier level allows fewer
+			m.noKeyRing[ring] = refusedKeyRing(err)
+			continue
+		}
 		if err != nil && !client.HasReason(err, "KEY_RING_NOT_UNIQUE_ERR") {
 			return fmt.Errorf("making the key ring %q: %w", ring, err)
 		}
@@ -209,16 +213,20 @@ func refusedKeyRings(rings map[string]bool, count int) map[string]error {
 	refused := map[string]error{}
 	for _, ring := range slices.Sorted(maps.Keys(rings)) {
 		err := service.CheckKeyRingName(ring)
-		if count >= service.MaxKeyRings {
-			err = fmt.Errorf("an instance can have %d key rings", service.MaxKeyRings)
+		if count >= service.MaxIndexedKeyRings {
+			err = fmt.Errorf("an instance can have %d key rings", service.MaxIndexedKeyRings)
 		}
 		if err != nil {
-			refused[ring] = bulk.Reason{Code: "key-ring", Advice: "The key ring cannot be made here: " + err.Error() + ". Move its keys to another one there."}
+			refused[ring] = refusedKeyRing(err)
 		} else {
 			count++
 		}
 	}
 	return refused
+}
+
+func refusedKeyRing(why error) error {
+	return bulk.Reason{Code: "key-ring", Advice: "The key ring cannot be made here: " + why.Error() + ". Move its keys to another one there."}
 }
 
 func namesAddresses(p client.InstancePolicy) bool {

@@ -221,12 +221,19 @@ var recordKinds = map[fsm.RecordKind]string{
 
 func (w *world) readThings(v *fsm.View) map[string]thing {
 	settings := v.InstanceSettings()
-	all := map[string]thing{"instance": {kind: "instance", edition: fmt.Sprint(settings.Policies, settings.KeyRings, must(v.Issuers())[0].Serial)}}
+	rings, mounts := map[fsm.KeyRing]fsm.KeyRingLimits{}, slices.Clone(settings.Mounts)
+	for _, ring := range must(v.KeyRingsAfter("", kms.MaxIndexedKeyRings)) {
+		rings[ring] = new(must(v.SettingsRecord(fsm.KindKeyRing, ring.Name))).KeyRingSettings().Limits
+		for _, path := range must(v.MountPaths(ring.Name)) {
+			mounts = append(mounts, must(v.Mount(path)))
+		}
+	}
+	all := map[string]thing{"instance": {kind: "instance", edition: fmt.Sprint(settings.Policies, rings, must(v.Issuers())[0].Serial)}}
 	require.NoError(w.t, v.Keys(fsm.KeyFilter{States: []kms.State{kms.Active, kms.Suspended, kms.Deactivated, kms.Destroyed}}, func(k fsm.Key) (bool, error) {
 		all[k.ID.String()] = thing{"key", k.Metadata.Name, k.Metadata.KeyRing, k.Revision, k}
 		return true, nil
 	}))
-	for _, m := range settings.Mounts {
+	for _, m := range mounts {
 		all[m.ID.String()] = thing{kind: "mount", name: m.Path, team: m.KeyRing, edition: m}
 	}
 	w.readRecords(v, all, fsm.ID{}, "")

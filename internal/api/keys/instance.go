@@ -37,37 +37,6 @@ func (s *server) getInstance(_ context.Context, r route.Request, _ route.Empty) 
 	}}, nil
 }
 
-type keyRingResource struct {
-	ID           string     `json:"id"`
-	CreationDate *time.Time `json:"creationDate,omitempty"`
-	CreatedBy    string     `json:"createdBy,omitempty"`
-}
-
-func (s *server) listKeyRings(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	limit, offset, count := r.Query.Limit(), r.Query.Offset(), r.Query.Flag("totalCount")
-	if r.Query.Err != nil {
-		return route.Response{}, r.Query.Err
-	}
-	rings, err := s.kms.KeyRings(ctx, r.Caller)
-	var resources []keyRingResource
-	for i := offset; i < len(rings) && len(resources) < cmp.Or(limit, kms.DefaultPageSize); i++ {
-		resources = append(resources, keyRingResource{rings[i].Name, dateOrNil(rings[i].Created.At.Time()), rings[i].Created.By})
-	}
-	return route.Response{Status: http.StatusOK, Body: newCollection("application/vnd.ibm.kms.key_ring+json", resources...).withTotal(count, len(rings))}, err
-}
-
-func (s *server) createKeyRing(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	return route.Response{Status: http.StatusCreated}, s.kms.CreateKeyRing(ctx, r.Caller, r.PathValue("ring"))
-}
-
-func (s *server) deleteKeyRing(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	force := r.Query.Flag("force")
-	if r.Query.Err != nil {
-		return route.Response{}, r.Query.Err
-	}
-	return noContent(s.kms.DeleteKeyRing(ctx, r.Caller, r.PathValue("ring"), force))
-}
-
 // importTokenRequest is the body of a request that creates an import token.
 type importTokenRequest struct {
 	Expiration    *int32 `json:"expiration"` // seconds

@@ -89,9 +89,11 @@ func (s *server) endpoints() []route.Endpoint {
 		route.NewEndpoint("PUT", registrationPath, kms.ActionReplaceRegistration, route.RequiredBody, putRegistration(http.StatusOK, s.kms.ReplaceRegistration)),
 		route.NewEndpoint("DELETE", registrationPath, kms.ActionDeleteRegistration, route.NoBody, s.deleteRegistration),
 
-		route.NewEndpoint("GET", p+"key_rings", kms.ActionListKeyRings, route.NoBody, s.listKeyRings, "limit", "offset", "totalCount"),
+		route.NewEndpoint("GET", p+"key_rings", kms.ActionListKeyRings, route.NoBody, s.listKeyRings, "limit", "offset", "totalCount", "cursor"),
 		route.NewEndpoint("POST", p+"key_rings/{ring}", kms.ActionCreateKeyRing, route.OptionalOrNullBody, s.createKeyRing),
 		route.NewEndpoint("DELETE", p+"key_rings/{ring}", kms.ActionDeleteKeyRing, route.NoBody, s.deleteKeyRing, "force"),
+		route.NewEndpoint("GET", p+"key_rings/{ring}/limits", kms.ActionListKeyRings, route.NoBody, s.getKeyRingLimits),
+		route.NewEndpoint("PATCH", p+"key_rings/{ring}/limits", kms.ActionSetKeyRingLimits, route.RequiredBody, s.setKeyRingLimits),
 		route.NewEndpoint("POST", p+"import_token", kms.ActionCreateImportToken, route.OptionalBody, s.createImportToken),
 		route.NewEndpoint("GET", p+"import_token", kms.ActionGetImportToken, route.NoBody, s.getImportToken),
 		route.NewEndpoint("GET", p+"instance/policies", kms.ActionGetInstancePolicies, route.NoBody, s.getInstancePolicies, "policy"),
@@ -145,7 +147,7 @@ var heavyActions = map[kms.Action]int64{
 	kms.ActionListAPIKeys: 1, kms.ActionListSessions: 1, kms.ActionListRules: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
 	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionMigrationStatus: 1,
 	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
-	kms.ActionListKMIPObjects: 1, kms.ActionDeleteKMIPAdapter: 1,
+	kms.ActionListKMIPObjects: 1, kms.ActionDeleteKMIPAdapter: 1, kms.ActionListKeyRings: 1,
 }
 
 func bodyLimit(path string, usual int64) int64 {

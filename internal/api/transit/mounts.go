@@ -36,12 +36,11 @@ func (s *server) listMounts(ctx context.Context, r route.Request, _ route.Empty)
 
 // findMount returns a mount that the caller may list.
 func (s *server) findMount(ctx context.Context, r route.Request, path string) (kms.Mount, error) {
-	mounts, err := s.kms.Mounts(ctx, r.Caller)
-	at := slices.IndexFunc(mounts, func(m kms.Mount) bool { return m.Path == path })
-	if at < 0 { // Terraform looks for Vault's words
+	m, found, err := s.kms.FindMount(ctx, r.Caller, path)
+	if !found { // Terraform looks for Vault's words
 		return kms.Mount{}, cmp.Or[error](err, kms.ErrInvalidField.WithDetail("No secret engine mount at %.200s/", path))
 	}
-	return mounts[at], nil
+	return m, nil
 }
 
 func (s *server) readMount(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {

@@ -174,7 +174,7 @@ func cost(r *http.Request, action kms.Action, in any) int64 {
 	b, isBatch := in.(interface{ batchSize() int })
 	isAboutKey := strings.HasPrefix(r.URL.Path, transitPrefix+"keys") ||
 		slices.Contains([]kms.Action{kms.ActionVersions, kms.ActionExport, kms.ActionImport, kms.ActionGetImportToken}, action)
-	if isAboutKey || action == kms.ActionRenewToken || isBatch && b.batchSize() > fewItems {
+	if isAboutKey || r.URL.Path == mountsPath || action == kms.ActionRenewToken || isBatch && b.batchSize() > fewItems {
 		return 1
 	}
 	return 0
@@ -240,6 +240,8 @@ func errorText(e call.Rejection, err error) string {
 		return fmt.Sprintf("permission denied: %s: send an API key, or a token from auth/approle/login or another login (%s)", e.Problem, e.Code)
 	case e.Status == http.StatusForbidden:
 		return "permission denied: " + text
+	case errors.Is(err, kms.ErrKeyRingRate): // Vault's words for its own quotas
+		return "rate limit quota exceeded: " + text
 	case errors.Is(err, kms.ErrVersionDisabled): // programs look for Vault's words
 		return "ciphertext or signature version is disallowed by policy (too old): " + text
 	}

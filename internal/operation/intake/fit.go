@@ -190,12 +190,8 @@ func (f *fitter) verify(record []byte, tag fsm.AuthTag, others [][]byte) error {
 
 // keyRing returns a key ring of a state. Created is zero for the default one and a missing one.
 func keyRing(v *fsm.View, name string) fsm.KeyRing {
-	for _, ring := range v.InstanceSettings().KeyRings {
-		if ring.Name == name {
-			return ring
-		}
-	}
-	return fsm.KeyRing{Name: name}
+	ring, _ := v.KeyRing(name)
+	return ring
 }
 
 func otherTeam(ring string) error {
@@ -205,9 +201,11 @@ func otherTeam(ring string) error {
 // checkTeam returns an error unless a key ring may get the material of an authentic record, which
 // was in the key ring had at that time.
 func (f *fitter) checkTeam(had string, at fsm.Time, name string) error {
-	switch ring := keyRing(f.view, name); {
-	case !f.view.InstanceSettings().HasKeyRing(name):
+	switch ring, err := f.view.KeyRing(name); {
+	case errors.Is(err, fsm.ErrNotFound):
 		return fmt.Errorf("the key ring %q is missing: create it, and give --same-team", name)
+	case err != nil:
+		return err
 	case ring != f.SameTeam && (had != name || ring.Created.At > at):
 		return otherTeam(name)
 	}
@@ -242,7 +240,7 @@ func (f *fitter) losesAlias(alias string) bool {
 		return true
 	}
 	path := alias[:max(0, strings.LastIndexByte(alias, '/'))]
-	mount, _ := f.view.InstanceSettings().Mount(path)
+	mount, _ := f.view.Mount(path)
 	if path == "" || path == fsm.DefaultMount || mount.KeyRing == f.Find.Key.Metadata.KeyRing {
 		return false
 	}

@@ -248,10 +248,10 @@ func (p *planner) complete(it *item, isOfState bool) error {
 
 // completeTeam compares the key ring of a found key with the one that would get its material.
 func (p *planner) completeTeam(it *item, had, name string) error {
-	switch ring := keyRing(p.own, name); {
+	switch ring, missing := p.own.KeyRing(name); {
 	case slices.Contains(p.SameTeam, name):
 		it.SameTeam = ring
-	case p.own.InstanceSettings().HasKeyRing(name) && ring != keyRing(p.theirs, had):
+	case missing == nil && ring != keyRing(p.theirs, had):
 		return otherTeam(name)
 	}
 	return nil

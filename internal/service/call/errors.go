@@ -3,6 +3,7 @@ package call
 import (
 	"errors"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"tumbler/audit"
@@ -152,6 +153,14 @@ func (e Rejection) Outcome() audit.Outcome {
 		return audit.Failed
 	}
 	return audit.Rejected
+}
+
+// RetryAfter returns the header Retry-After for an error with the status 429.
+func RetryAfter(err error) string {
+	if seconds, ok := errors.AsType[core.RetryAfter](err); ok {
+		return strconv.Itoa(int(seconds))
+	}
+	return overload.RetryAfter
 }
 
 // Explain returns the part of an error that the client receives. cause is for this node's log, and

@@ -62,6 +62,9 @@ type call struct {
 	tagsEnded  bool   // tags that were valid in an earlier view of the call are not valid any more
 	hasChanged bool   // the cluster has acknowledged a change of the call
 
+	items int // of a batch. Each counts as a call for the rate of the key ring
+	countedIn string // the last key ring for whose rate the call has counted
+
 	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid
 	// only if the unit has authenticated it before.
 	cachedOnly bool
@@ -86,10 +89,16 @@ func (s *Service) begin(ctx context.Context, caller Caller, action Action, targe
 // beginWithKey calls begin for a call that uses one key, and returns that key. It returns an error
 // if the caller's roles do not allow the action on the key.
 func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action, idOrAlias string) (*call, fsm.Key, error) {
+	return s.beginBatch(ctx, caller, action, idOrAlias, 1)
+}
+
+// beginBatch is like beginWithKey, for a call that does the action for a number of items.
+func (s *Service) beginBatch(ctx context.Context, caller Caller, action Action, idOrAlias string, items int) (*call, fsm.Key, error) {
 	c, err := s.begin(ctx, caller, action, idOrAlias)
 	if err != nil {
 		return nil, fsm.Key{}, err
 	}
+	c.items = items
 	key, err := c.usedKey(idOrAlias)
 	if err != nil {
 		c.end()
@@ -101,6 +110,9 @@ func (s *Service) beginWithKey(ctx context.Context, caller Caller, action Action
 // usedKey calls authorizedKey for the key that a call is about, and counts its use.
 func (c *call) usedKey(idOrAlias string) (fsm.Key, error) {
 	key, err := c.authorizedKey(c.resolveName(idOrAlias))
+	if err == nil {
+		err = c.spendRate(key.Metadata.KeyRing, key.ID)
+	}
 	if count := c.service.cfg.OnKeyUse; err == nil && c.hasMetrics && count != nil {
 		count(key.Metadata.KeyRing, c.event.Action)
 	}
@@ -272,8 +284,10 @@ func (c *call) checkAccess(action Action) error {
 		return err
 	case !c.isAllowed(action, action.Scope().satisfiedBy):
 		return c.forbidden(action, "")
-	case ring != "" && !i.HasKeyRing(ring) && c.isAllowed(action, coversKeyRing(ring)): // other callers do not learn whether it exists
-		return keyRingNotFound(ring)
+	case ring != "" && c.isAllowed(action, coversKeyRing(ring)): // other callers do not learn whether it exists
+		if _, err := c.keyRing(ring); err != nil {
+			return err
+		}
 	}
 	c.hasMetrics = i.Policies.Metrics.Enabled
 	c.mechanisms = i.mechanisms

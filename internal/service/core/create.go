@@ -251,6 +251,7 @@ func (s *Service) CreateMany(ctx context.Context, caller Caller, want []BulkKey)
 		return nil, err
 	}
 	defer c.end()
+	c.items = min(len(want), MaxBulkKeys)
 	imported := len(slices.DeleteFunc(slices.Clone(want), func(k BulkKey) bool { return k.Payload == nil }))
 	if err := c.recordDetail(fmt.Sprintf("in key ring %s, %d imported", Printable(c.keyRingOfNewKeys()), imported)); err != nil {
 		return nil, err

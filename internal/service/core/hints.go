@@ -11,8 +11,10 @@ import (
 // cannot be done. They have only what the caller can also find out with calls. They come from what
 // this node has applied so far, so they decide nothing.
 type Hints struct {
-	KeyRings      []string // the key rings in which the caller may do the action, the default one first
-	KeyRingsInUse []string // only for ActionDeleteKeyRing: the key rings with keys that are not deleted
+	KeyRings []string // the first 51 key rings in which the caller may do the action, the default one first
+	MoreKeyRings bool // there are further ones
+	KeyRingsInUse []string // only for ActionDeleteKeyRing: those of KeyRings with keys that are not deleted
+	KeyRingLimit int // how many key rings the instance can have besides the default one
 
 	// These fields are only for callers who may create keys.
 	Access          KeyAccess   // which keys the instance allows
@@ -34,10 +36,13 @@ func (s *Service) Hints(ctx context.Context, caller Caller, action Action) (h Hi
 	if err != nil {
 		return h
 	}
-	for _, ring := range append([]KeyRing{{Name: DefaultKeyRing}}, i.KeyRings...) {
-		if c.isAllowed(action, coversKeyRing(ring.Name)) {
-			h.KeyRings = append(h.KeyRings, ring.Name)
-		}
+	if h.KeyRingLimit = MaxKeyRings; c.hasSettingsRecords() {
+		h.KeyRingLimit = MaxIndexedKeyRings
+	}
+	rings, total, _ := c.keyRingsAfter(action, "", 1+MaxKeyRings) // after an error there is no choice
+	h.MoreKeyRings = total > len(rings)
+	for _, ring := range rings {
+		h.KeyRings = append(h.KeyRings, ring.Name)
 		if action == ActionDeleteKeyRing && c.hasKeys(ring.Name) {
 			h.KeyRingsInUse = append(h.KeyRingsInUse, ring.Name)
 		}
@@ -76,6 +81,22 @@ func (s *Service) KeyNames(ctx context.Context, caller Caller, ids []string) map
 		}
 	}
 	return names
+}
+
+// KeyRingsInUse is like Hints.KeyRingsInUse, for the key rings with these names.
+func (s *Service) KeyRingsInUse(ctx context.Context, caller Caller, names []string) (inUse []string) {
+	c := &call{service: s, ctx: ctx, caller: caller}
+	defer c.end()
+	var err error
+	if c.view, err = s.cfg.Reader.LocalView(); err != nil || c.checkAccess(ActionDeleteKeyRing) != nil {
+		return nil
+	}
+	for _, name := range names {
+		if c.hasKeys(name) {
+			inUse = append(inUse, name)
+		}
+	}
+	return inUse
 }
 
 // hasKeys reports whether the index has a key in this key ring that is not deleted.

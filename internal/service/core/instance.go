@@ -4,6 +4,8 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"tumbler/cryptounit/mechanism"
@@ -19,6 +21,12 @@ type instance struct {
 	cachedFor  *fsm.InstanceSettings
 	allowedIPs []netip.Prefix   // Policies.AllowedIP.Networks
 	mechanisms mechanism.Policy // Policies.Mechanisms
+
+	// These are the key rings and mounts that calls have read. A change of one also changes the
+	// settings, so no entry can be out of date.
+	keyRings sync.Map // name → *keyRing
+	mounts sync.Map // path → Mount
+	loadedMounts atomic.Int64
 }
 
 func newInstance(settings *fsm.InstanceSettings) *instance {

@@ -30,6 +30,12 @@ func BeginWithKey(ctx context.Context, s *Service, caller Caller, action Action,
 	return KeyCall{Call{c}}, key, err
 }
 
+// BeginBatch is like BeginWithKey. Each item counts as a call for the rate of the key's key ring.
+func BeginBatch(ctx context.Context, s *Service, caller Caller, action Action, idOrAlias string, items int) (KeyCall, fsm.Key, error) {
+	c, key, err := s.beginBatch(ctx, caller, action, idOrAlias, items)
+	return KeyCall{Call{c}}, key, err
+}
+
 // Context returns the context of the call. NewMaterial may give it a later deadline.
 func (k KeyCall) Context() context.Context { return k.call.ctx }
 
@@ -64,12 +70,12 @@ func (k KeyCall) RecordEvent() error { return k.call.recordEvent() }
 func (k KeyCall) AllowsOn(action Action, key fsm.Key) bool { return k.call.isAllowedOn(action, key) }
 
 // AuthorizeOn returns ErrForbidden unless the caller's roles allow the action of the call on a key.
-// idOrAlias is how the caller has named the key.
+// idOrAlias is how the caller has named the key. The new action may count for the key ring's rate.
 func (k KeyCall) AuthorizeOn(key fsm.Key, idOrAlias string) error {
 	if action := k.call.event.Action; !k.AllowsOn(action, key) {
 		return k.call.forbidden(action, idOrAlias)
 	}
-	return nil
+	return k.call.spendRate(key.Metadata.KeyRing, key.ID)
 }
 
 // LookupKey returns the authentic record of a key. It does not check the caller's roles.

@@ -3,14 +3,17 @@ package core
 import (
 	"cmp"
 	"context"
+	"errors"
 	"regexp"
-	"slices"
 
 	"tumbler/fsm"
 )
 
-// MaxKeyRings is the largest number of key rings besides the default one.
-const MaxKeyRings = 50
+// The largest number of key rings besides the default one.
+const (
+	MaxKeyRings = 50 // below fsm.IndexLevel
+	MaxIndexedKeyRings = 5000
+)
 
 // DefaultKeyRing is the key ring of a new key if its caller names no other. It cannot be deleted.
 const DefaultKeyRing = fsm.DefaultKeyRing
@@ -28,23 +31,6 @@ func CheckKeyRingName(name string) error {
 	return nil
 }
 
-// KeyRings returns the key rings for which the caller has a role: the default one first, and then
-// the others in the order of their creation.
-func (s *Service) KeyRings(ctx context.Context, caller Caller) ([]KeyRing, error) {
-	c, err := s.begin(ctx, caller, ActionListKeyRings, "")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	i, err := c.instance()
-	if err != nil {
-		return nil, err
-	}
-	return slices.DeleteFunc(append([]KeyRing{{Name: DefaultKeyRing}}, i.KeyRings...), func(r KeyRing) bool {
-		return !c.isAllowed(ActionListKeyRings, coversKeyRing(r.Name))
-	}), nil
-}
-
 // CreateKeyRing creates an empty key ring.
 func (s *Service) CreateKeyRing(ctx context.Context, caller Caller, name string) error {
 	c, err := s.beginWithDetail(ctx, caller, ActionCreateKeyRing, "key ring "+Printable(name))
@@ -56,14 +42,19 @@ func (s *Service) CreateKeyRing(ctx context.Context, caller Caller, name string)
 		return err
 	}
 	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) error {
-		switch {
-		case u.Settings.HasKeyRing(name):
-			return ErrKeyRingExists.WithDetail("the key ring %q exists already", name)
-		case len(u.Settings.KeyRings) >= MaxKeyRings:
-			return ErrTooManyKeyRings.WithDetail("the instance has %d key rings besides the default one, and cannot have more", MaxKeyRings)
+		if _, err := c.keyRing(name); !errors.Is(err, ErrKeyRingNotFound) {
+			return cmp.Or[error](err, ErrKeyRingExists.WithDetail("the key ring %q exists already", name))
 		}
-		u.Settings.KeyRings = append(slices.Clip(u.Settings.KeyRings), KeyRing{Name: name, Created: fsm.Change{At: u.At, By: u.By}})
-		return nil
+		switch count, err := c.view.KeyRingCount(); {
+		case err != nil:
+			return err
+		case count >= MaxIndexedKeyRings:
+			return ErrTooManyKeyRings.WithDetail("the instance has %d key rings besides the default one, and cannot have more", count)
+		case count >= MaxKeyRings && !c.hasSettingsRecords():
+			return ErrTooManyKeyRings.WithDetail("the instance has %d key rings besides the default one, and cannot have more "+
+				"until an operator runs `tumbler cluster upgrade finalize`", count)
+		}
+		return c.putKeyRing(u, keyRing{name: name, KeyRingSettings: fsm.KeyRingSettings{Created: fsm.Change{At: u.At, By: u.By}}})
 	})
 	return err
 }
@@ -76,18 +67,16 @@ func (s *Service) DeleteKeyRing(ctx context.Context, caller Caller, name string,
 		return err
 	}
 	defer c.end()
-	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) (err error) {
-		switch {
-		case name == DefaultKeyRing:
+	_, err = c.updateInstance([]byte(name), func(u *fsm.UpdateInstance) error {
+		if name == DefaultKeyRing {
 			return ErrInvalidField.WithDetail("the default key ring cannot be deleted")
-		case !u.Settings.HasKeyRing(name):
-			return keyRingNotFound(name)
 		}
-		if err := checkHasNoMounts(&u.Settings, name); err != nil {
+		r, err := c.keyRing(name)
+		if err = cmp.Or(err, c.checkHasNoMounts(name)); err != nil {
 			return err
 		}
-		u.Settings.KeyRings = slices.DeleteFunc(slices.Clone(u.Settings.KeyRings), func(r KeyRing) bool { return r.Name == name })
-		u.Settings.WrappingKeys = withoutKeyRing(u.Settings.WrappingKeys, name)
+		removeKeyRing(&u.Settings, name)
+		deleteSettingsRecord(u, r.record)
 		u.MovedKeys, err = c.moveDeletedKeys(name, force)
 		return err
 	})
@@ -148,22 +137,32 @@ func (s *Service) SetKeyRing(ctx context.Context, caller Caller, idOrAlias, ring
 }
 
 // authorizedKeyRing returns an error unless one of the caller's roles allows the action of the call
-// in this key ring, and the key ring exists. It returns the settings in which it has found the key
-// ring.
+// in this key ring, the key ring exists, and its rate allows the call. It returns the settings with
+// which it has found the key ring.
 func (c *call) authorizedKeyRing(name string) (*instance, error) {
-	if !c.isAllowed(c.event.Action, coversKeyRing(name)) {
-		return nil, ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s in the key ring %q",
-			FormatGrants(c.apiKey.Grants), c.event.Action, Printable(name))
+	if err := c.checkRoleForKeyRing(name); err != nil {
+		return nil, err
+	}
+	if err := c.spendRate(name, fsm.ID{}); err != nil {
+		return nil, err
 	}
 	return c.instanceWithKeyRing(name)
+}
+
+func (c *call) checkRoleForKeyRing(name string) error {
+	if !c.isAllowed(c.event.Action, coversKeyRing(name)) {
+		return ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s in the key ring %q",
+			FormatGrants(c.apiKey.Grants), c.event.Action, Printable(name))
+	}
+	return nil
 }
 
 // instanceWithKeyRing returns the settings of the instance, or ErrKeyRingNotFound if it has no such
 // key ring. An empty name is allowed.
 func (c *call) instanceWithKeyRing(name string) (*instance, error) {
 	i, err := c.instance()
-	if err == nil && !i.HasKeyRing(cmp.Or(name, DefaultKeyRing)) {
-		err = keyRingNotFound(name)
+	if err == nil && name != "" {
+		_, err = c.keyRing(name)
 	}
 	return i, err
 }

@@ -15,6 +15,7 @@ import (
 const (
 	maxMountPath       = 128 // bytes
 	maxMountsOfKeyRing = 50
+	maxListedMounts = 10_000 // Vault's list has no pages
 )
 
 var mountPath = regexp.MustCompile(`^\w[\w.-]*(/\w[\w.-]*)*$`)
@@ -45,7 +46,10 @@ func (c *call) enterMount(i *instance) error {
 	if c.caller.Mount == "" {
 		return nil
 	}
-	m, ok := i.Mount(c.caller.Mount)
+	m, ok, err := c.mount(c.caller.Mount)
+	if err != nil {
+		return err
+	}
 	if !ok || m.KeyRing == "" || c.caller.KeyRing != "" && c.caller.KeyRing != m.KeyRing {
 		return ErrEndpointNotFound.WithDetail("no handler for route: there is no mount %s/. "+
 			"A Manager makes one with `vault secrets enable -path=%[1]s transit`", Printable(c.caller.Mount))
@@ -62,20 +66,80 @@ func (s *Service) Mounts(ctx context.Context, caller Caller) ([]Mount, error) {
 		return nil, err
 	}
 	defer c.end()
-	i, err := c.instance()
+	paths, err := c.listedMountPaths()
 	if err != nil {
-		return nil, err
+		return nil, TranslateError(err)
 	}
-	first, _ := i.Mount(fsm.DefaultMount)
-	first.ID = c.view.Cluster().Instance
-	all := []Mount{first}
-	for _, m := range i.Mounts {
-		isVisible := m.Path == caller.Mount || c.isAllowed(ActionListMounts, coversKeyRing(m.KeyRing))
-		if m.Path != fsm.DefaultMount && isVisible && (c.caller.KeyRing == "" || c.caller.KeyRing == m.KeyRing) {
+	paths = append(paths, fsm.DefaultMount, cmp.Or(caller.Mount, fsm.DefaultMount))
+	slices.Sort(paths)
+	var all []Mount
+	for _, path := range slices.Compact(paths) {
+		if m, found, err := c.visibleMount(path); err != nil {
+			return nil, err
+		} else if found {
 			all = append(all, m)
 		}
 	}
+	slices.SortStableFunc(all, func(a, b Mount) int { return cmp.Compare(a.Created.At, b.Created.At) })
 	return all, nil
+}
+
+// listedMountPaths returns the candidates for the caller's list of mounts.
+func (c *call) listedMountPaths() (paths []string, err error) {
+	rings := c.grantedKeyRings(ActionListMounts)
+	if c.caller.KeyRing != "" {
+		rings = []string{c.caller.KeyRing}
+	} else if c.isAllowed(ActionListMounts, ScopeInstance.satisfiedBy) {
+		if paths, err = c.mountPathsWithPrefix("", maxListedMounts+1); len(paths) > maxListedMounts {
+			err = ErrInvalidField.WithDetail("the instance has more than %d mounts: list those of one key ring, with -namespace=RING", maxListedMounts)
+		}
+		return paths, err
+	}
+	for _, ring := range rings {
+		more, failed := c.view.MountPaths(ring)
+		paths, err = append(paths, more...), cmp.Or(err, failed)
+	}
+	return paths, err
+}
+
+// mountPathsWithPrefix returns paths of mounts. It stops reading when it has enough.
+func (c *call) mountPathsWithPrefix(prefix string, enough int) (paths []string, _ error) {
+	for _, m := range c.view.InstanceSettings().Mounts {
+		if strings.HasPrefix(m.Path, prefix) {
+			paths = append(paths, m.Path)
+		}
+	}
+	err := c.view.RecordsFrom(fsm.KindMount, fsm.ID{}, prefix, func(path string, _ fsm.ID) (bool, error) {
+		if !strings.HasPrefix(path, prefix) {
+			return false, nil
+		}
+		paths = append(paths, path)
+		return len(paths) < enough, nil
+	})
+	return paths, err
+}
+
+// FindMount returns the mount with a path, and whether Mounts would list it.
+func (s *Service) FindMount(ctx context.Context, caller Caller, path string) (Mount, bool, error) {
+	c, err := s.begin(ctx, caller, ActionListMounts, "")
+	if err != nil {
+		return Mount{}, false, err
+	}
+	defer c.end()
+	return c.visibleMount(path)
+}
+
+func (c *call) visibleMount(path string) (Mount, bool, error) {
+	m, found, err := c.mount(path)
+	if found && path == fsm.DefaultMount {
+		m.ID = c.view.Cluster().Instance
+		return m, true, nil
+	}
+	isVisible := path == c.caller.Mount || c.isAllowed(ActionListMounts, coversKeyRing(m.KeyRing))
+	if !found || !isVisible || c.caller.KeyRing != "" && c.caller.KeyRing != m.KeyRing {
+		return Mount{}, false, err
+	}
+	return m, true, nil
 }
 
 // changeMounts is a call that changes the list of mounts.
@@ -109,30 +173,38 @@ func (s *Service) EnableMount(ctx context.Context, caller Caller, path string, s
 			return ErrInvalidField.WithDetail("%q is not the path of a mount; want up to %d letters, digits, _, - and dots, "+
 				"in segments that begin with neither of the last two", Printable(path), maxMountPath)
 		}
-		inKeyRing := 0
-		for _, other := range append([]Mount{{Path: fsm.DefaultMount}}, u.Settings.Mounts...) {
-			if strings.HasPrefix(path+"/", other.Path+"/") || strings.HasPrefix(other.Path, path+"/") {
-				return ErrInvalidField.WithDetail("path is already in use at %s/", other.Path)
-			}
-			if other.KeyRing == m.KeyRing {
-				inKeyRing++
-			}
+		others, err := c.view.MountPaths(m.KeyRing)
+		if len(others) >= maxMountsOfKeyRing {
+			err = ErrInvalidField.WithDetail("the key ring %q has %d mounts, and cannot have more", m.KeyRing, len(others))
 		}
-		if inKeyRing >= maxMountsOfKeyRing {
-			return ErrInvalidField.WithDetail("the key ring %q has %d mounts, and cannot have more", m.KeyRing, inKeyRing)
+		if err := cmp.Or(c.checkPathIsFree(path), err, settings.applyTo(&m)); err != nil {
+			return err
 		}
-		err := settings.applyTo(&m)
-		u.Settings.Mounts = append(u.Settings.Mounts, m)
-		return err
+		return c.putMount(u, m)
 	})
+}
+
+// checkPathIsFree returns an error if a mount has this path, or one above or below it.
+func (c *call) checkPathIsFree(path string) error {
+	taken, err := c.mountPathsWithPrefix(path+"/", 1)
+	for end := len(path); end > 0 && err == nil; end = strings.LastIndexByte(path[:end], '/') {
+		var found bool
+		if _, found, err = c.mount(path[:end]); found {
+			taken = append(taken, path[:end])
+		}
+	}
+	if len(taken) > 0 {
+		return ErrInvalidField.WithDetail("path is already in use at %s/", taken[0])
+	}
+	return err
 }
 
 // managedMount returns the mount with this path, and whether there is one in the caller's key ring.
 // It returns ErrForbidden unless the caller manages that key ring.
-func (c *call) managedMount(settings *fsm.InstanceSettings, path string) (Mount, bool, error) {
-	m, ok := settings.Mount(path)
+func (c *call) managedMount(path string) (Mount, bool, error) {
+	m, ok, err := c.mount(path)
 	if !ok || m.KeyRing != "" && c.caller.KeyRing != "" && m.KeyRing != c.caller.KeyRing {
-		return m, false, nil
+		return m, false, err
 	}
 	if !c.isAllowed(c.event.Action, coversKeyRing(m.KeyRing)) {
 		return m, true, ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s for the mount %s/", FormatGrants(c.apiKey.Grants), c.event.Action, m.Path)
@@ -143,7 +215,7 @@ func (c *call) managedMount(settings *fsm.InstanceSettings, path string) (Mount,
 // TuneMount changes settings of a mount. Those of the default mount need a Manager of the instance.
 func (s *Service) TuneMount(ctx context.Context, caller Caller, path string, changes MountChanges) error {
 	return s.changeMounts(ctx, caller, ActionTuneMount, path, changes, func(c *call, u *fsm.UpdateInstance) error {
-		before, found, err := c.managedMount(&u.Settings, path)
+		before, found, err := c.managedMount(path)
 		if err == nil && !found {
 			err = ErrInvalidField.WithDetail("there is no mount %s/", Printable(path))
 		}
@@ -154,12 +226,7 @@ func (s *Service) TuneMount(ctx context.Context, caller Caller, path string, cha
 		if after == before {
 			return errUnchanged
 		}
-		if at := slices.Index(u.Settings.Mounts, before); at >= 0 {
-			u.Settings.Mounts[at] = after
-		} else {
-			u.Settings.Mounts = append(u.Settings.Mounts, after)
-		}
-		return nil
+		return c.putMount(u, after)
 	})
 }
 
@@ -171,21 +238,24 @@ func (s *Service) DisableMount(ctx context.Context, caller Caller, path string) 
 			err := c.eachNameInMount("", func(string) bool { result = fsm.ErrMountNotEmpty; return false })
 			return cmp.Or(err, result)
 		}
-		m, found, err := c.managedMount(&u.Settings, path)
+		m, found, err := c.managedMount(path)
 		if err != nil || !found {
 			return cmp.Or(err, errUnchanged)
 		}
 		u.Settings.Mounts = slices.DeleteFunc(u.Settings.Mounts, func(other Mount) bool { return other == m })
-		return nil
+		record, err := c.settingsRecord(fsm.KindMount, path)
+		deleteSettingsRecord(u, record)
+		return err
 	})
 }
 
 // checkHasNoMounts returns ErrKeyRingNotEmpty if a key ring has a mount.
-func checkHasNoMounts(settings *fsm.InstanceSettings, ring string) error {
-	if at := slices.IndexFunc(settings.Mounts, func(m Mount) bool { return m.KeyRing == ring }); at >= 0 {
-		return ErrKeyRingNotEmpty.WithDetail("the key ring %q has the mount %s/: first run `vault secrets disable %[2]s`", ring, settings.Mounts[at].Path)
+func (c *call) checkHasNoMounts(ring string) error {
+	paths, err := c.view.MountPaths(ring)
+	if len(paths) > 0 {
+		return ErrKeyRingNotEmpty.WithDetail("the key ring %q has the mount %s/: first run `vault secrets disable %[2]s`", ring, paths[0])
 	}
-	return nil
+	return err
 }
 
 // checkMayLeaveKeyRing returns an error for a key that its mount would no longer find.

@@ -26,7 +26,7 @@ func (k KeyCall) NamesOf(key fsm.Key) []string { return k.call.namesOf(key) }
 // MayUpsert reports whether the mount and the caller's roles let an encryption create its key.
 func (k KeyCall) MayUpsert(alias string) (bool, error) {
 	c := k.call
-	i, err := c.instance()
+	mount, _, err := c.mount(cmp.Or(c.caller.Mount, fsm.DefaultMount))
 	if err != nil {
 		return false, err
 	}
@@ -34,7 +34,6 @@ func (k KeyCall) MayUpsert(alias string) (bool, error) {
 	// deletion. A new key would also take the alias that a restore needs.
 	_, isID := ParseID(c.resolveName(alias))
 	holder, noHolder := c.view.KeyByAlias(alias)
-	mount, _ := i.Mount(cmp.Or(c.caller.Mount, fsm.DefaultMount))
 	if mount.DisableUpsert || isID && !c.hasVaultDefaults || !c.isAllowed(ActionCreate, coversKeyRing(c.keyRingOfNewKeys())) ||
 		noHolder == nil && (holder.State != Destroyed || !c.hasVaultDefaults || holder.Metadata.Transit.Context == fsm.ContextAuthenticated) {
 		return false, nil

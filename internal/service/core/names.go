@@ -55,11 +55,10 @@ func (c *call) checkNewAlias(key fsm.Key, alias string) error {
 	if !isMountAlias(alias) || key.Metadata.Extractable || !c.hasTransitLevel() {
 		return CheckAlias(alias)
 	}
-	i, err := c.instance()
+	m, found, err := c.mount(alias[:strings.LastIndexByte(alias, '/')])
 	if err != nil {
 		return err
 	}
-	m, found := i.Mount(alias[:strings.LastIndexByte(alias, '/')])
 	path := m.Path
 	if path == fsm.DefaultMount {
 		path = ""

@@ -106,6 +106,7 @@ const (
 	ActionListKeyRings        Action = "keyrings.list"
 	ActionCreateKeyRing       Action = "keyrings.create"
 	ActionDeleteKeyRing       Action = "keyrings.delete"
+	ActionSetKeyRingLimits Action = "keyrings.limits.set"
 	ActionCreateImportToken   Action = "importtoken.create"
 	ActionGetImportToken      Action = "importtoken.get"
 	ActionGetInstancePolicies Action = "instance.policies.get"
@@ -314,7 +315,7 @@ var permissions = func() map[Action]permission {
 		ActionListKeyRings: {readers, ScopeAny}, ActionCreateKeyRing: {writers, ScopeInstance}, ActionDeleteKeyRing: {managers, ScopeInstance},
 		ActionCreateImportToken: {writers, ScopeKeyRing}, ActionGetImportToken: {writers, ScopeKeyRing},
 		ActionGetInstancePolicies: {managers, ScopeInstance}, ActionSetInstancePolicies: {managers, ScopeInstance}, ActionGetInstance: {readers, ScopeAny},
-		ActionCheckMechanisms: {managers, ScopeInstance},
+		ActionCheckMechanisms: {managers, ScopeInstance}, ActionSetKeyRingLimits: {managers, ScopeInstance},
 
 		ActionCreateAPIKey: {managers, ScopeKeyRing}, ActionDeleteAPIKey: {managers, ScopeKeyRing}, ActionListAPIKeys: {managers, ScopeKeyRing},
 		ActionCreateRule: {managers, ScopeKeyRing}, ActionDeleteRule: {managers, ScopeKeyRing}, ActionListRules: {managers, ScopeKeyRing},
@@ -463,7 +464,7 @@ func (c *call) forbidden(action Action, key string) error {
 	}
 	if !slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return Role(g.Role).Allows(action) }) {
 		on += fmt.Sprintf("; that needs one of the roles %v", permissions[action].roles)
-	} else if action == ActionPutIssuer || action == ActionDeleteIssuer {
+	} else if action == ActionPutIssuer || action == ActionDeleteIssuer || action == ActionSetKeyRingLimits {
 		on += "; ask a Manager of the instance"
 	}
 	if slices.ContainsFunc(c.apiKey.Grants, func(g fsm.Grant) bool { return isExpired(g, c.now()) }) {

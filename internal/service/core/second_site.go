@@ -21,7 +21,8 @@ var changingActions = []Action{
 	ActionDisable, ActionEnable, ActionSetForDeletion, ActionUnsetForDeletion, ActionSetKeyRing, ActionSync,
 	ActionCreateAlias, ActionDeleteAlias, ActionSetKeyPolicies, ActionCreateRegistration, ActionReplaceRegistration, ActionDeleteRegistration,
 
-	ActionCreateKeyRing, ActionDeleteKeyRing, ActionCreateImportToken, ActionSetInstancePolicies, ActionEnableMount, ActionTuneMount, ActionDisableMount,
+	ActionCreateKeyRing, ActionDeleteKeyRing, ActionSetKeyRingLimits,
+	ActionCreateImportToken, ActionSetInstancePolicies, ActionEnableMount, ActionTuneMount, ActionDisableMount,
 	ActionCreateAPIKey, ActionDeleteAPIKey, ActionPutIssuer, ActionDeleteIssuer, ActionCreateRule, ActionDeleteRule, ActionRevokeToken, ActionRevokeHeldToken,
 
 	ActionCreateVault, ActionUpdateVault, ActionDeleteVault, ActionSyncVault, ActionCreateKeystore, ActionUpdateKeystore, ActionDeleteKeystore,

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -47,6 +48,9 @@ type Config struct {
 	// OnKeyUse, if set, is called for each authorized call with one key, while the instance has the
 	// policy metrics.
 	OnKeyUse func(keyRing string, action Action)
+	// OnKeyRingLimit, if set, is called for each call that a limit of a key ring refuses. limit is
+	// "rate" or "keys". keyRing is "" unless the instance has the policy metrics.
+	OnKeyRingLimit func(keyRing, limit string)
 }
 
 // Service manages the keys of one instance. Its methods are safe for concurrent use.
@@ -58,6 +62,7 @@ type Service struct {
 
 	instanceCache  atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating     chan struct{}            // has a value while the key of an import token is generated
+	rates sync.Map // name of a key ring → *tokenBucket
 	encryptions    encryptionCounter
 	uses           useRecorder
 	authorityCache atomic.Pointer[cachedAuthorities]
@@ -122,7 +127,7 @@ func (c *call) propose(command fsm.Command) error {
 	}
 	_, err := c.service.cfg.Proposer.Propose(c.ctx, command)
 	c.hasChanged = c.hasChanged || isChange && err == nil
-	return err
+	return c.explainFullKeyRing(err)
 }
 
 // Proposer changes the replicated state.

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -25,12 +26,17 @@ func (c *call) wrappingKeys(ring string) (keys []fsm.Key, err error) {
 	if err != nil {
 		return nil, err
 	}
-	lockout, err := c.view.Lockout()
-	for _, w := range slices.Backward(append([]fsm.WrappingKey{{Key: i.WrappingKey}}, i.WrappingKeys...)) {
-		if w.KeyRing != ring {
-			continue
+	ids := []fsm.ID{i.WrappingKey}
+	if ring != "" {
+		r, err := c.keyRing(ring)
+		if err != nil {
+			return nil, err
 		}
-		key, failed := c.view.Key(w.Key)
+		ids = r.WrappingKeys
+	}
+	lockout, err := c.view.Lockout()
+	for _, id := range slices.Backward(ids) {
+		key, failed := c.view.Key(id)
 		switch v := key.CurrentVersion(); {
 		case IsNotFound(failed):
 		case failed != nil:
@@ -164,7 +170,7 @@ func (c *call) addWrappingKey(ring string) error {
 		} else if der != nil {
 			return errUnchanged
 		}
-		err := c.nameWrappingKey(&u.Settings, ring, id)
+		err := c.nameWrappingKey(u, ring, id)
 		if err == nil {
 			u.WrappingKey, err = c.newOwnedKey(id, "wrapping-key", cryptounit.UseTransport, cryptounit.KeySpec{Hidden: private}, fsm.Change{At: u.At, By: u.By})
 		}
@@ -176,22 +182,24 @@ func (c *call) addWrappingKey(ring string) error {
 	return c.refresh()
 }
 
-// nameWrappingKey adds a key to the settings, and drops those of its key ring that open nothing.
-func (c *call) nameWrappingKey(s *fsm.InstanceSettings, ring string, id fsm.ID) error {
+// nameWrappingKey adds a key to a key ring, and drops those that open nothing.
+func (c *call) nameWrappingKey(u *fsm.UpdateInstance, ring string, id fsm.ID) error {
 	if ring == "" {
-		s.WrappingKey = id
+		u.Settings.WrappingKey = id
 		return nil
 	}
-	if !s.HasKeyRing(ring) {
-		return keyRingNotFound(ring)
-	}
+	before, missing := c.keyRing(ring)
 	retired, err := c.wrappingKeys(ring)
-	s.WrappingKeys = withoutKeyRing(s.WrappingKeys, ring)
-	for _, key := range slices.Backward(retired[:min(len(retired), maxRetiredWrappingKeys)]) {
-		s.WrappingKeys = append(s.WrappingKeys, fsm.WrappingKey{KeyRing: ring, Key: key.ID})
+	if err = cmp.Or(missing, err); err != nil {
+		return err
 	}
-	s.WrappingKeys = append(s.WrappingKeys, fsm.WrappingKey{KeyRing: ring, Key: id})
-	return err
+	after := *before
+	after.WrappingKeys = nil
+	for _, key := range slices.Backward(retired[:min(len(retired), maxRetiredWrappingKeys)]) {
+		after.WrappingKeys = append(after.WrappingKeys, key.ID)
+	}
+	after.WrappingKeys = append(after.WrappingKeys, id)
+	return c.putKeyRing(u, after)
 }
 
 // withoutKeyRing returns a new list, which is nil if it is empty.

@@ -7,6 +7,7 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/core"
 	"tumbler/kms"
 )
 
@@ -155,6 +156,9 @@ func (s Service) Do(ctx context.Context, caller kms.Caller, client Client, r Req
 	if err := check(r.Payload, h.fields...); err != nil {
 		return ttlv.Item{}, err
 	}
+	if err := c.spendRate(); err != nil {
+		return ttlv.Item{}, err
+	}
 	isRepeated := false
 	err = c.Retry(func() (err error) {
 		if isRepeated {
@@ -173,6 +177,19 @@ func (s Service) Do(ctx context.Context, caller kms.Caller, client Client, r Req
 		return ttlv.Item{}, err
 	}
 	return c.response, nil
+}
+
+// spendRate counts the operation for the rate of the key ring that has the adapter's root key.
+// Clients use the two exceptions to see whether the server is up.
+func (c *call) spendRate() error {
+	if c.Operation == Query || c.Operation == DiscoverVersions {
+		return nil
+	}
+	key, err := c.Key(kms.FormatID(c.adapter.RootKey))
+	if err != nil {
+		return err
+	}
+	return core.KeyCall{Call: *c.Call}.SpendRate(key.Metadata.KeyRing)
 }
 
 // check returns the error of ttlv.Item.Check as one for clients.

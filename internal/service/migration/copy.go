@@ -46,6 +46,9 @@ func (s *Service) CopyKey(ctx context.Context, caller core.Caller, want OldKey) 
 	if want.DryRun {
 		return c.checkCopy(want, create)
 	}
+	if err := c.SpendRate(c.KeyRing()); err != nil {
+		return err
+	}
 	material, err := c.NewMaterial(create.Key, &create.Metadata, want.Payload)
 	if err != nil {
 		return err

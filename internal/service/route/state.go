@@ -124,7 +124,7 @@ func Reject(w http.ResponseWriter, r *http.Request, err error) call.Rejection {
 	}
 	_ = entry.End(e.Outcome(), string(e.Code)) // the log counts entries that it could not write
 	if e.Status == http.StatusTooManyRequests {
-		w.Header().Set("Retry-After", overload.RetryAfter)
+		w.Header().Set("Retry-After", call.RetryAfter(err))
 	}
 	overload.DrainBody(w, r)
 	return e

@@ -58,7 +58,7 @@ func (s *Service) BeginBatch(ctx context.Context, caller core.Caller, action cor
 	if !slices.Contains([]core.Action{core.ActionWrap, core.ActionUnwrap, core.ActionRewrap, core.ActionKeySign, core.ActionKeyHMAC, core.ActionKeyVerify}, action) {
 		return nil, core.ErrInvalidField.WithDetail("%s is no action of a batch", action)
 	}
-	c, key, err := s.beginWithKey(ctx, caller, action, idOrAlias)
+	c, key, err := core.BeginBatch(ctx, s.core, caller, action, idOrAlias, tasks)
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +68,7 @@ func (s *Service) BeginBatch(ctx context.Context, caller core.Caller, action cor
 			return nil, err
 		}
 	}
-	return &Batch{call: c, key: key, action: action}, nil
+	return &Batch{call: call{c}, key: key, action: action}, nil
 }
 
 // End ends the call.
