@@ -141,7 +141,7 @@ var (
 	ErrInstanceChanged = newError(110, "the settings of the instance have been changed by another request")
 	ErrKeyRingUnknown  = newError(111, "no such key ring")
 	ErrKeyRingNotEmpty = newError(112, "the key ring still has keys")
-	ErrKeyRingFull = newError(113, "the key ring would exceed its limit of keys") // the detail is its name
+	ErrKeyRingFull     = newError(113, "the key ring would exceed its limit of keys") // the detail is its name
 
 	ErrRecordChanged = newError(120, "a record of a vault has been changed by another request")
 	ErrNameTaken     = newError(121, "another record of the vault has this name")

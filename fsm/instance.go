@@ -161,7 +161,7 @@ type UpdateInstance struct {
 	WrappingKey *CreateKey `cbor:"6,keyasint,omitempty"`
 	// Either Put or Delete can change the record of a key ring or a mount, as in ChangeVaults. The
 	// fields above treat its content as a part of Settings. Both need IndexLevel.
-	Put *VaultRecord `cbor:"7,keyasint,omitempty"`
+	Put    *VaultRecord    `cbor:"7,keyasint,omitempty"`
 	Delete *RecordRevision `cbor:"8,keyasint,omitempty"`
 }
 

@@ -28,7 +28,7 @@ const (
 	KindKMIPObject      RecordKind = 12
 
 	KindKeyRing RecordKind = 13 // see KeyRingSettings
-	KindMount RecordKind = 14 // of the transit interface
+	KindMount   RecordKind = 14 // of the transit interface
 )
 
 // recordKinds describes all kinds of records. A new kind needs only the next number, a name and a
@@ -73,7 +73,7 @@ var recordKinds = [math.MaxUint8 + 1]kindRow{
 
 	// Package kms, and key_rings.go. Roles name a key ring, so its record gives access.
 	KindKeyRing: {name: "key ring", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
-	KindMount: {name: "mount", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
+	KindMount:   {name: "mount", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
 }
 
 // kindRow is a row of recordKinds. All columns after level are optional.
@@ -97,7 +97,7 @@ type kindRow struct {
 	isBookkeeping  bool   // a change causes no increment and no clean-up, and a loss no report
 	isKnownByName  bool   // the cluster makes it by itself, and each history with another id
 	isReadOften    bool   // every call of a client reads the same record
-	isSetting bool // it is a part of the settings of the instance, see UpdateInstance.Put
+	isSetting      bool   // it is a part of the settings of the instance, see UpdateInstance.Put
 
 	// hasValidFields checks RootKey, RootVersion and Terms. nil: they must be empty.
 	hasValidFields func(*VaultRecord) bool

@@ -35,7 +35,7 @@ const (
 	prefixUnitOrder  byte = 'w' // number of an order that each unit applies on its own → its digest
 
 	prefixInstance   byte = 'g' // nothing → InstanceSettings
-	prefixKeyRing byte = '5' // see ringKey
+	prefixKeyRing    byte = '5' // see ringKey
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)
 	prefixRegistered byte = 'z' // id of a key with registrations → nothing
 	prefixTrimmed    byte = 'N' // KeptUntil of the oldest version, key id → nothing

@@ -101,7 +101,7 @@ const (
 	ActionListKeyRings        = core.ActionListKeyRings
 	ActionCreateKeyRing       = core.ActionCreateKeyRing
 	ActionDeleteKeyRing       = core.ActionDeleteKeyRing
-	ActionSetKeyRingLimits = core.ActionSetKeyRingLimits
+	ActionSetKeyRingLimits    = core.ActionSetKeyRingLimits
 	ActionCreateImportToken   = core.ActionCreateImportToken
 	ActionGetImportToken      = core.ActionGetImportToken
 	ActionGetInstancePolicies = core.ActionGetInstancePolicies

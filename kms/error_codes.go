@@ -58,8 +58,8 @@ var (
 	ErrKeyRingExists   = core.ErrKeyRingExists
 	ErrKeyRingNotEmpty = core.ErrKeyRingNotEmpty
 	ErrTooManyKeyRings = core.ErrTooManyKeyRings
-	ErrKeyRingRate = core.ErrKeyRingRate // the key ring has used up its rate on this node
-	ErrKeyRingFull = core.ErrKeyRingFull // the key ring would exceed its limit of keys
+	ErrKeyRingRate     = core.ErrKeyRingRate // the key ring has used up its rate on this node
+	ErrKeyRingFull     = core.ErrKeyRingFull // the key ring would exceed its limit of keys
 
 	ErrNotDualAuth          = core.ErrNotDualAuth          // the key does not have the policy dualAuthDelete
 	ErrAuthorizationsNotMet = core.ErrAuthorizationsNotMet // the key has that policy, and two users have not authorized its deletion

@@ -77,7 +77,7 @@ const ByOrchestrator = core.ByOrchestrator
 
 // The largest number of key rings besides the default one.
 const (
-	MaxKeyRings = core.MaxKeyRings // below feature level 13
+	MaxKeyRings        = core.MaxKeyRings // below feature level 13
 	MaxIndexedKeyRings = core.MaxIndexedKeyRings
 )
 

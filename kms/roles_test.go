@@ -238,7 +238,7 @@ func (c *testService) callsThatChangeNothing() map[kms.Action]func(kms.Caller, s
 		kms.ActionDeleteRegistration:  func(w caller, key string) error { return s.DeleteRegistration(ctx, w, key, "") },
 		kms.ActionListKeyRings:        func(w caller, _ string) error { return errorOf(s.KeyRings(ctx, w)) },
 		kms.ActionCreateKeyRing:       func(w caller, _ string) error { return s.CreateKeyRing(ctx, w, "") },
-		kms.ActionSetKeyRingLimits: func(w caller, _ string) error { return s.SetKeyRingLimits(ctx, w, "", kms.KeyRingLimitChanges{}) },
+		kms.ActionSetKeyRingLimits:    func(w caller, _ string) error { return s.SetKeyRingLimits(ctx, w, "", kms.KeyRingLimitChanges{}) },
 		kms.ActionDeleteKeyRing:       func(w caller, _ string) error { return s.DeleteKeyRing(ctx, w, "", false) },
 		kms.ActionCreateImportToken:   func(w caller, _ string) error { return errorOf(s.CreateImportToken(ctx, w, 1, 0)) },
 		kms.ActionGetImportToken:      func(w caller, _ string) error { return errorOf(s.RetrieveImportToken(ctx, w)) },

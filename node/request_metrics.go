@@ -26,7 +26,7 @@ type requestMetrics struct {
 	calls     *http.ServeMux         // finds the callName of a request, also of one that is rejected before it reaches its endpoint
 	protocols route.Protocols
 
-	refusals *prometheus.CounterVec // by the limits of key rings
+	refusals                *prometheus.CounterVec // by the limits of key rings
 	usedRings, refusedRings keyRingLabels
 }
 
@@ -91,12 +91,12 @@ func (m *requestMetrics) countRefusal(keyRing, limit string) {
 // no key ring can have as its name.
 const (
 	maxKeyRingLabels = 200
-	otherKeyRings = "(other)"
+	otherKeyRings    = "(other)"
 )
 
 // keyRingLabels bounds the values of one metric's label key_ring. It is safe for concurrent use.
 type keyRingLabels struct {
-	mu sync.Mutex
+	mu    sync.Mutex
 	known map[string]bool
 }
 

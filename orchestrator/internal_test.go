@@ -1,6 +1,7 @@
 package orchestrator_test
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -40,5 +41,21 @@ func TestNoSyncRestoresAKeyThatTheDeletionOfItsKeyRingHasMoved(t *testing.T) {
 	f.advance(time.Minute)
 	if held := f.must(on(kms.ActionSyncManagedKey, key.ID)).Key.Copies[0]; held.InSync || !strings.Contains(held.Detail, "move it back") {
 		t.Errorf("the copy is %+v", held)
+	}
+}
+
+func TestAnInternalKeystoreObeysTheKeyLimitOfItsKeyRingButNoRate(t *testing.T) {
+	f, ctx := newFixture(t), t.Context()
+	f.check(f.kms.SetKeyRingLimits(ctx, f.manager, kms.DefaultKeyRing, kms.KeyRingLimitChanges{CallsPerSecond: new(1), MaxKeys: new(60)}))
+	ids, err := f.kms.CreateMany(ctx, f.manager, slices.Repeat([]kms.BulkKey{{NewKey: kms.NewKey{Name: "key"}}}, 60))
+	f.check(err)
+	f.addKeystore("here", internal)
+	key := f.keyIn("here", o.Active)
+	if held := key.Copies[0]; held.InSync || !strings.Contains(held.Detail, "than its limit allows") {
+		t.Errorf("in a full key ring, the copy is %+v", held)
+	}
+	f.check(errorOf(f.kms.Delete(ctx, f.manager, ids[0], false)))
+	if held := f.must(on(kms.ActionSyncManagedKey, key.ID)).Key.Copies[0]; !held.InSync {
+		t.Errorf("with room, the copy is %+v", held)
 	}
 }

@@ -21,23 +21,23 @@ const (
 
 // KeyRing is a group of keys, for which an API key can have roles.
 type KeyRing struct {
-	ID string `json:"id"`
-	CreationDate *time.Time `json:"creationDate,omitempty"`
-	CreatedBy string `json:"createdBy,omitempty"`
-	Limits KeyRingLimits `json:"limits,omitzero"`
+	ID           string        `json:"id"`
+	CreationDate *time.Time    `json:"creationDate,omitempty"`
+	CreatedBy    string        `json:"createdBy,omitempty"`
+	Limits       KeyRingLimits `json:"limits,omitzero"`
 }
 
 // KeyRingLimits limit the use of a key ring. 0 means no limit.
 type KeyRingLimits struct {
 	CallsPerSecond uint64 `json:"callsPerSecond"` // on each node
-	MaxKeys uint64 `json:"maxKeys"` // that are not deleted
-	Keys uint64 `json:"keys,omitempty"` // how many count for MaxKeys now; 0 without that limit
+	MaxKeys        uint64 `json:"maxKeys"`        // that are not deleted
+	Keys           uint64 `json:"keys,omitempty"` // how many count for MaxKeys now; 0 without that limit
 }
 
 // KeyRingLimitChanges change the KeyRingLimits. A nil field changes nothing, and 0 removes a limit.
 type KeyRingLimitChanges struct {
 	CallsPerSecond *int `json:"callsPerSecond,omitempty"` // up to 1,000,000
-	MaxKeys *int `json:"maxKeys,omitempty"` // up to 1,000,000,000
+	MaxKeys        *int `json:"maxKeys,omitempty"`        // up to 1,000,000,000
 }
 
 // KeyRings returns the key ring "default" and the at most 5,000 others, as far as the caller's roles

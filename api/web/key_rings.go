@@ -18,15 +18,15 @@ const keyRingsPerPage = 25
 type keyRingsPage struct {
 	*formPage
 	Search string // the id of the only key ring to show
-	Rings []keyRingRow
+	Rings  []keyRingRow
 	pager
 }
 
 type keyRingRow struct {
 	Name, URL, Created string
-	Limits []string
-	SetLimits *form
-	Delete *form // nil for the default key ring
+	Limits             []string
+	SetLimits          *form
+	Delete             *form // nil for the default key ring
 }
 
 // findKeyRings returns the key ring with an id, or without an id the page at a cursor.

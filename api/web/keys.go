@@ -75,14 +75,14 @@ func deletionObstacle(k kms.Key) string {
 
 type keysPage struct {
 	*formPage
-	Search   string
-	State    string   // one of keyStates; "": all that are not deleted
-	KeyRing  string   // "": all
-	KeyRings []string // those that the caller can choose
-	MoreRings bool // they are too many for a list, so the caller types an id
-	Deleted  string   // URL of the same search among deleted keys
-	Filters  []filter
-	Keys     []keyRow
+	Search    string
+	State     string   // one of keyStates; "": all that are not deleted
+	KeyRing   string   // "": all
+	KeyRings  []string // those that the caller can choose
+	MoreRings bool     // they are too many for a list, so the caller types an id
+	Deleted   string   // URL of the same search among deleted keys
+	Filters   []filter
+	Keys      []keyRow
 	pager
 }
 

@@ -38,19 +38,19 @@ func keyRingCommands(s command.Streams) *urfave.Command {
 					command.StringFlag("limit", "`NUMBER` of key rings to list, up to 5000; all by default"),
 					command.StringFlag("offset", "`NUMBER` of key rings to skip"),
 				),
-				Action:      kmsAction(s, listKeyRings),
+				Action: kmsAction(s, listKeyRings),
 			},
 			{
-				Name: "show",
-				Usage: "Show the limits of a key ring",
-				ArgsUsage: "RING",
+				Name:        "show",
+				Usage:       "Show the limits of a key ring",
+				ArgsUsage:   "RING",
 				Description: "This needs the role Reader for the key ring.\n\nExample:\n   tumbler kms key-ring show shop",
-				Flags: flags(),
-				Action: kmsAction(s, showKeyRing),
+				Flags:       flags(),
+				Action:      kmsAction(s, showKeyRing),
 			},
 			{
-				Name: "set",
-				Usage: "Limit the rate of calls and the number of keys of a key ring",
+				Name:      "set",
+				Usage:     "Limit the rate of calls and the number of keys of a key ring",
 				ArgsUsage: "RING",
 				Description: "This needs the role Manager for the instance. A limit that you leave out stays as it is.\n\n" +
 					"The rate is for each node: three operational nodes together serve up to three times as many calls. " +
@@ -123,7 +123,7 @@ func listKeyRings(ctx context.Context, i *command.Invocation, kms *client.KMS) e
 		t := command.NewTable(head[:columns]...)
 		for _, r := range rings {
 			rate, keys := formatLimits(r.Limits)
-			t.AddRow([]string{r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy), rate, keys}[:columns]...)
+			t.AddRow([]any{r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy), rate, keys}[:columns]...)
 		}
 		t.Print(w)
 		paging.PrintRest(w, "key ring", offset, len(rings), total)

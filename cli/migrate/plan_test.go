@@ -57,12 +57,12 @@ func TestALargePlanCostsCallsByPages(t *testing.T) {
 	for n := range 1000 {
 		buckets = append(buckets, bucketOf(1000+n))
 	}
-	for n := range 51 {
-		keys[n]["keyRingID"] = fmt.Sprint("ring-", n)
+	for n := range 5001 {
+		keys[2000+n]["keyRingID"] = fmt.Sprint("ring-", n)
 	}
 	keys[60]["state"], keys[61]["state"] = client.KeyPreActive, client.KeyDestroyed
 	r, calls := planOfLists(t, fields{"/keys": keys, "/keys/registrations": buckets})
-	const want = "map[moves-through-bridge:18997 moves-whole:51 must-be-replaced:0 stays-behind:4 used-by-cloud-service:2000] []"
+	const want = "map[moves-through-bridge:18997 moves-whole:5001 must-be-replaced:0 stays-behind:4 used-by-cloud-service:2000] []"
 	if got := fmt.Sprint(r.Counts, r.Gaps); got != want || calls > 120 {
 		t.Errorf("%s, after %d calls", got, calls)
 	}

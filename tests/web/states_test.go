@@ -278,6 +278,7 @@ var states = []state{
 	{Name: "key, set for deletion", path: "/ui/keys/" + keyID(3)},
 	{Name: "key, suspended", path: "/ui/keys/" + keyID(6)},
 	{Name: "key rings", path: "/ui/key-rings"},
+	{Name: "key rings, limits", path: "/ui/key-rings?q=default&open=ring-limits"},
 	{Name: "registrations", path: "/ui/registrations"},
 	{Name: "instance", path: "/ui/instance"},
 	{Name: "instance, key access", path: "/ui/instance?open=key-access"},

@@ -10,16 +10,16 @@ import (
 )
 
 type keyRingResource struct {
-	ID string `json:"id"`
-	CreationDate *time.Time `json:"creationDate,omitempty"`
-	CreatedBy string `json:"createdBy,omitempty"`
-	Limits keyRingLimits `json:"limits,omitzero"`
+	ID           string        `json:"id"`
+	CreationDate *time.Time    `json:"creationDate,omitempty"`
+	CreatedBy    string        `json:"createdBy,omitempty"`
+	Limits       keyRingLimits `json:"limits,omitzero"`
 }
 
 type keyRingLimits struct {
-	CallsPerSecond uint32 `json:"callsPerSecond"`
-	MaxKeys uint32 `json:"maxKeys"`
-	Keys *uint64 `json:"keys,omitempty"` // only with MaxKeys
+	CallsPerSecond uint32  `json:"callsPerSecond"`
+	MaxKeys        uint32  `json:"maxKeys"`
+	Keys           *uint64 `json:"keys,omitempty"` // only with MaxKeys
 }
 
 func limitsOfKeyRing(r kms.KeyRingStatus) keyRingLimits {
@@ -63,7 +63,7 @@ func (s *server) getKeyRingLimits(ctx context.Context, r route.Request, _ route.
 
 type keyRingLimitsRequest struct {
 	CallsPerSecond *int `json:"callsPerSecond"`
-	MaxKeys *int `json:"maxKeys"`
+	MaxKeys        *int `json:"maxKeys"`
 }
 
 func (s *server) setKeyRingLimits(ctx context.Context, r route.Request, in keyRingLimitsRequest) (route.Response, error) {

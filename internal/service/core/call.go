@@ -62,7 +62,7 @@ type call struct {
 	tagsEnded  bool   // tags that were valid in an earlier view of the call are not valid any more
 	hasChanged bool   // the cluster has acknowledged a change of the call
 
-	items int // of a batch. Each counts as a call for the rate of the key ring
+	items     int    // of a batch. Each counts as a call for the rate of the key ring
 	countedIn string // the last key ring for whose rate the call has counted
 
 	// cachedOnly means that the call must not use the crypto unit. A token or record is then valid

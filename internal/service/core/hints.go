@@ -11,10 +11,10 @@ import (
 // cannot be done. They have only what the caller can also find out with calls. They come from what
 // this node has applied so far, so they decide nothing.
 type Hints struct {
-	KeyRings []string // the first 51 key rings in which the caller may do the action, the default one first
-	MoreKeyRings bool // there are further ones
+	KeyRings      []string // the first 51 key rings in which the caller may do the action, the default one first
+	MoreKeyRings  bool     // there are further ones
 	KeyRingsInUse []string // only for ActionDeleteKeyRing: those of KeyRings with keys that are not deleted
-	KeyRingLimit int // how many key rings the instance can have besides the default one
+	KeyRingLimit  int      // how many key rings the instance can have besides the default one
 
 	// These fields are only for callers who may create keys.
 	Access          KeyAccess   // which keys the instance allows

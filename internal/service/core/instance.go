@@ -24,8 +24,8 @@ type instance struct {
 
 	// These are the key rings and mounts that calls have read. A change of one also changes the
 	// settings, so no entry can be out of date.
-	keyRings sync.Map // name → *keyRing
-	mounts sync.Map // path → Mount
+	keyRings     sync.Map // name → *keyRing
+	mounts       sync.Map // path → Mount
 	loadedMounts atomic.Int64
 }
 

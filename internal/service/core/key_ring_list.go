@@ -76,7 +76,9 @@ func (s *Service) ListKeyRings(ctx context.Context, caller Caller, q KeyRingQuer
 	return page, nil
 }
 
-func keyRingCursor(position string) string { return base64.RawURLEncoding.EncodeToString([]byte(position)) }
+func keyRingCursor(position string) string {
+	return base64.RawURLEncoding.EncodeToString([]byte(position))
+}
 
 // parseKeyRingCursor returns the fsm.KeyRing.Position in a cursor, or "" for the first page.
 func parseKeyRingCursor(cursor string) (string, error) {

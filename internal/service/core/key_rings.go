@@ -11,7 +11,7 @@ import (
 
 // The largest number of key rings besides the default one.
 const (
-	MaxKeyRings = 50 // below fsm.IndexLevel
+	MaxKeyRings        = 50 // below fsm.IndexLevel
 	MaxIndexedKeyRings = 5000
 )
 

@@ -15,7 +15,7 @@ import (
 const (
 	maxMountPath       = 128 // bytes
 	maxMountsOfKeyRing = 50
-	maxListedMounts = 10_000 // Vault's list has no pages
+	maxListedMounts    = 10_000 // Vault's list has no pages
 )
 
 var mountPath = regexp.MustCompile(`^\w[\w.-]*(/\w[\w.-]*)*$`)

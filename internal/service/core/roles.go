@@ -106,7 +106,7 @@ const (
 	ActionListKeyRings        Action = "keyrings.list"
 	ActionCreateKeyRing       Action = "keyrings.create"
 	ActionDeleteKeyRing       Action = "keyrings.delete"
-	ActionSetKeyRingLimits Action = "keyrings.limits.set"
+	ActionSetKeyRingLimits    Action = "keyrings.limits.set"
 	ActionCreateImportToken   Action = "importtoken.create"
 	ActionGetImportToken      Action = "importtoken.get"
 	ActionGetInstancePolicies Action = "instance.policies.get"
