@@ -1,6 +1,8 @@
 package ep11
 
 import (
+	"math"
+
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	ck "tumbler/cryptoki"
@@ -14,7 +16,8 @@ const maxObjects = 100_000
 // objectLimit returns the limit of the token with this label. Tests replace it.
 var objectLimit = func(string) int { return maxObjects }
 
-// objectCounts remembers how many objects tokens had, since counting reads a token's whole index.
+// objectCounts remembers how many objects tokens had. Until the state has its counters
+// (fsm.IndexLevel), counting reads a token's whole index.
 var objectCounts, _ = lru.New[countedToken, objectCount](MaxTokens) // it fails only for a size below 1
 
 // countedToken tells a token from an earlier one with its id.
@@ -37,13 +40,13 @@ func (s session) checkRoom(more int) error {
 	if isKnown && index >= last.index && uint64(last.objects+more)+maxNewObjects*(index-last.index) <= uint64(limit) {
 		return nil
 	}
-	ids, err := s.View().VaultRecords(fsm.KindObject, s.token.ID)
+	count, err := s.View().CountRecords(objectList(s.token.ID), math.MaxInt)
 	if err != nil {
 		return err
 	}
-	objectCounts.Add(key, objectCount{len(ids), index})
-	if len(ids)+more > limit {
-		return ck.CKR_DEVICE_MEMORY.With("the token %q has %d objects, and at most %d are allowed: destroy some, or use another token", s.token.Name, len(ids), limit)
+	objectCounts.Add(key, objectCount{count, index})
+	if count+more > limit {
+		return ck.CKR_DEVICE_MEMORY.With("the token %q has %d objects, and at most %d are allowed: destroy some, or use another token", s.token.Name, count, limit)
 	}
 	return nil
 }

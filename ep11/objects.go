@@ -1,15 +1,16 @@
 package ep11
 
 import (
-	"bytes"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"time"
 
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/record"
 	"tumbler/kms"
 )
@@ -140,32 +141,53 @@ type Page struct {
 	Total   int  // all objects in the token, also those that do not match or that the caller does not see
 }
 
-// page returns the objects after an id for which matches returns true. It stops after limit
+// objectList names the list of all objects of a token. Their names are their ids.
+func objectList(token fsm.ID) recordlist.List {
+	return recordlist.List{Parent: token, Kind: uint8(fsm.KindObject), By: recordlist.Name}
+}
+
+// candidateLists returns lists of which each has all objects that a search can find.
+func candidateLists(view *fsm.View, token fsm.ID, wanted ck.Template, onlyPublic bool) (lists []recordlist.List) {
+	list, values := objectList(token), recordlist.AttributeValues(wanted, onlyPublic || wanted.IsFalse(ck.CKA_PRIVATE))
+	if len(values) == 0 || !view.HasRecordLists() {
+		return []recordlist.List{list}
+	}
+	for _, value := range values {
+		list.By, list.Value = recordlist.Attribute, value
+		lists = append(lists, list)
+	}
+	return lists
+}
+
+// page returns the objects after an id that have all attributes of wanted. It stops after limit
 // objects, or about maxPageSize bytes.
-func (c *call) page(token, after fsm.ID, limit int, matches func(ck.Template) bool) (Page, error) {
-	ids, err := c.View().VaultRecords(fsm.KindObject, token)
-	if err != nil {
+func (c *call) page(ctx context.Context, token, after fsm.ID, limit int, wanted ck.Template, onlyPublic bool) (p Page, err error) {
+	view := c.View().Clone() // an authentication can replace the call's view
+	defer view.Close()
+	if p.Total, err = view.CountRecords(objectList(token), math.MaxInt); err != nil {
 		return Page{}, err
 	}
-	p, size := Page{Total: len(ids)}, 0
-	for _, id := range ids {
-		if bytes.Compare(id[:], after[:]) <= 0 {
-			continue
+	matches := func(t ck.Template) bool { return t.Matches(wanted) && (!onlyPublic || !t.Is(ck.CKA_PRIVATE)) }
+	size := 0
+	visit := func(e recordlist.Entry) (bool, error) {
+		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More || !c.mayMatch(e.ID, matches) {
+			return !p.More, ctx.Err()
 		}
-		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More {
-			break
-		}
-		if !c.mayMatch(id, matches) {
-			continue
-		}
-		switch o, err := c.object(token, id); {
+		switch o, err := c.object(token, e.ID); {
 		case errors.Is(err, errNoObject): // the view has changed meanwhile
 		case errors.Is(err, fsm.ErrSecondSite): // programs must still find the other objects
 		case err != nil:
-			return Page{}, err
-		case matches(o.Content.Attributes):
+			return false, err
+		case matches(o.Content.Attributes) && o.Name == e.Position: // the next page follows this id
 			p.Objects, size = append(p.Objects, objectOf(o)), size+len(o.Body)
 		}
+		return true, nil
+	}
+	err = view.SeekRecords(func(seeker recordlist.Seeker) error {
+		return recordlist.Join(seeker, candidateLists(view, token, wanted, onlyPublic), after.String()+"\x00", visit)
+	})
+	if err != nil {
+		return Page{}, err
 	}
 	return p, nil
 }
@@ -182,7 +204,7 @@ func (c *call) mayMatch(id fsm.ID, matches func(ck.Template) bool) bool {
 // after is zero, or the last id of the previous page.
 func (s *Service) FindObjects(ctx context.Context, caller kms.Caller, login Login, wanted ck.Template, after fsm.ID) (p Page, err error) {
 	err = s.inSession(ctx, caller, kms.ActionFindObjects, login, func(s session) (err error) {
-		p, err = s.page(s.token.ID, after, -1, func(t ck.Template) bool { return s.sees(t) && t.Matches(wanted) })
+		p, err = s.page(ctx, s.token.ID, after, -1, wanted, !s.isUser)
 		return err
 	})
 	return p, err
@@ -205,7 +227,7 @@ func (s *Service) ReadObject(ctx context.Context, caller kms.Caller, login Login
 func (s *Service) ListObjects(ctx context.Context, caller kms.Caller, idOrLabel string, after fsm.ID, limit int) (of Token, p Page, err error) {
 	err = s.inToken(ctx, caller, kms.ActionListObjects, idOrLabel, func(c *call, t *token) (err error) {
 		of = describe(t)
-		p, err = c.page(t.ID, after, limit, func(ck.Template) bool { return true })
+		p, err = c.page(ctx, t.ID, after, limit, nil, false)
 		return err
 	})
 	for i, o := range p.Objects {

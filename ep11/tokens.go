@@ -80,7 +80,7 @@ func (s *Service) Tokens(ctx context.Context, caller kms.Caller) (all []Token, e
 	err = s.do(ctx, caller, kms.ActionListTokens, func(c *call) error {
 		ids, err := c.View().VaultRecords(fsm.KindToken, fsm.ID{})
 		all = nil
-		for _, id := range ids {
+		for _, id := range slices.DeleteFunc(ids, func(id fsm.ID) bool { return !c.AllowsInToken(c.action, id) }) {
 			t, err := c.token(kms.FormatID(id))
 			if err == nil {
 				all = append(all, describe(t))

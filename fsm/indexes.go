@@ -12,7 +12,8 @@ import (
 type indexID uint8
 
 const (
-	indexOfKeys indexID = 1
+	indexOfKeys    indexID = 1
+	indexOfRecords indexID = 2
 )
 
 // onlineIndexes describes the indexes that a running cluster builds after an upgrade. To add one:
@@ -26,6 +27,8 @@ const (
 var onlineIndexes = [...]onlineIndex{
 	indexOfKeys: {name: "keys", level: IndexLevel, records: prefixKey,
 		prefixes: []byte{prefixListCount, prefixList}, add: decoding((*tx).addToLists)},
+	indexOfRecords: {name: "records of services", level: IndexLevel, records: prefixVaultRecord,
+		prefixes: []byte{prefixRecordList}, add: decoding((*tx).addToRecordLists)},
 }
 
 // onlineIndex is a row of onlineIndexes.

@@ -4,6 +4,7 @@ import (
 	"math"
 
 	"tumbler/internal/format/recordkind"
+	"tumbler/internal/format/recordlist"
 )
 
 // RecordKind says what a VaultRecord describes. The state contains the numbers: never use one again
@@ -45,20 +46,23 @@ const (
 // file of the kind's service.
 var recordKinds = [math.MaxUint8 + 1]kindRow{
 	// Package orchestrator, and vaults.go.
-	KindVault:    {name: "vault", level: 1, key: ownKEK, rescue: asCreated},
-	KindKeystore: {name: "keystore", level: 1, parent: KindVault, rescue: asCreated},
-	KindTemplate: {name: "template", level: 1, parent: KindVault, sealing: noSealing, rescue: asCreated},
+	KindVault: {name: "vault", level: 1, key: ownKEK, rescue: asCreated},
+	KindKeystore: {name: "keystore", level: 1, parent: KindVault, rescue: asCreated,
+		places: recordlist.OfVaultEntry},
+	KindTemplate: {name: "template", level: 1, parent: KindVault, sealing: noSealing, rescue: asCreated,
+		places: recordlist.OfTemplate},
 	KindManagedKey: {name: "managed key", level: 1, parent: KindVault,
-		hasVersions: true, newKeys: countNewVersions},
-	KindApproval: {name: "approval", level: 1, parent: KindVault, rescue: noRescue},
-	KindLease:    {name: "lease", level: 1, rescue: noRescue, space: noSpace, isBookkeeping: true},
+		hasVersions: true, newKeys: countNewVersions, places: recordlist.OfManagedKey},
+	KindApproval: {name: "approval", level: 1, parent: KindVault, rescue: noRescue,
+		places: recordlist.OfVaultEntry},
+	KindLease: {name: "lease", level: 1, rescue: noRescue, space: noSpace, isBookkeeping: true},
 
 	// Package ep11, and ep11.go.
 	KindToken: {name: "PKCS #11 token", level: 1, sealing: byRecordKey, rescue: asCreated,
 		hasCredentials: true},
 	KindObject: {name: "PKCS #11 object", level: 1, parent: KindToken, key: optionalEP11Key,
 		naming: nameIsID, rescue: asCreated, space: spaceForChanges, newKeys: countEachChange,
-		checkIntake: checkTokenRevision},
+		checkIntake: checkTokenRevision, places: recordlist.OfObject},
 	KindSubkey: {name: "EP11 subkey", level: 1, key: fixedKey, rescue: asCreated, space: noSpace,
 		isKnownByName: true, createKey: createSubkey},
 
@@ -111,6 +115,9 @@ type kindRow struct {
 	// newKeys returns how many keys without a blob a change adds, for View.NewKeys. nil:
 	// countEachChange if the kind is rescued withChanges, or else none.
 	newKeys func(*tx, recordChange) int
+	// places returns the lists that have a record with this body, see record_lists.go. nil: the kind
+	// has no such lists, and no counter. Never change it for a kind that is released.
+	places func(body []byte) []recordlist.Place
 }
 
 // keyRule says which key belongs to a record. The key has the record's id. It comes in

@@ -1,13 +1,11 @@
 package fsm
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"math"
-	"slices"
 
-	"github.com/cockroachdb/pebble/v2"
+	"tumbler/internal/format/recordlist"
 )
 
 // A KMIP object is a VaultRecord whose value is encrypted under a root key. It has no blob, so no
@@ -106,32 +104,15 @@ func (v *View) ObjectsBelow(rootKey ID, number uint32, f func(ID) (bool, error))
 
 // RecordsWithTerms calls f with the id of each record in a vault that has all terms, in the order
 // of their names, until f returns false or an error. There must be at least one term.
-//
-// It seeks in the list of each term in turn, to the highest name so far (a leapfrog join). So the
-// rarest term decides how long it takes.
+// The rarest term decides how long it takes.
 func (v *View) RecordsWithTerms(vault ID, terms []Term, f func(ID) (bool, error)) error {
-	all := dbKey(prefixRecordTerm, vault[:])
-	iter, err := v.snap.get().NewIter(&pebble.IterOptions{LowerBound: all, UpperBound: prefixEnd(all)})
-	if err != nil {
-		return err
+	lists := make([]recordlist.List, len(terms))
+	for i, term := range terms {
+		lists[i] = recordlist.List{Parent: vault, By: recordlist.Term, Value: recordlist.Value(term)}
 	}
-	defer iter.Close()
-	var name []byte
-	for turn, agreeing := 0, 0; ; turn++ {
-		prefix := termPrefix(vault, terms[turn%len(terms)])
-		if !iter.SeekGE(slices.Concat(prefix, name)) || !bytes.HasPrefix(iter.Key(), prefix) {
-			return iter.Error()
-		}
-		if found := iter.Key()[len(prefix):]; !bytes.Equal(found, name) {
-			name, agreeing = slices.Clone(found), 0
-		}
-		if agreeing++; agreeing == len(terms) {
-			if more, err := f(idAtEnd(iter.Value())); err != nil || !more {
-				return err
-			}
-			name, agreeing = append(name, 0), 0
-		}
-	}
+	return v.SeekRecords(func(seeker recordlist.Seeker) error {
+		return recordlist.Join(seeker, lists, "", func(e recordlist.Entry) (bool, error) { return f(e.ID) })
+	})
 }
 
 // ObjectCounts has the numbers of the objects of a KMIP adapter.

@@ -185,6 +185,7 @@ func (t *tx) storeRecord(before, after *VaultRecord) {
 	}
 	t.put(dbKey(prefixVaultRecord, after.ID[:]), after)
 	t.countObject(before, after)
+	t.updateRecordLists(after.ID, before, after)
 }
 
 // createKey creates the key of a new record.
@@ -231,6 +232,7 @@ func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 	}
 	t.remove(dbKey(prefixVaultRecord, r.ID[:]))
 	t.countObject(r, &VaultRecord{})
+	t.updateRecordLists(r.ID, r, &VaultRecord{})
 	return t.purgeOwnedKey(r.ID, r.Kind.row().key.class(), by)
 }
 

@@ -55,6 +55,7 @@ const (
 	prefixRecordName  byte = 'l' // kind, vault, name → VaultRecord.nameValue
 	prefixRecordUser  byte = 'j' // id of a VaultRecord, kind and id of one that needs it → the second id
 	prefixRecordDue   byte = 'D' // time, id of a VaultRecord → that id
+	prefixRecordList  byte = '4' // see record_lists.go
 
 	prefixRecordTerm  byte = 'K' // vault, term, name of a VaultRecord → its id
 	prefixRootKeyUser byte = 'L' // key id, number of a version, id of a VaultRecord → the second id

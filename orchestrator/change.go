@@ -246,9 +246,9 @@ func remove[T any, P pointerTo[T]](check func(*call, P) error) planner {
 }
 
 func (c *call) checkLimit(kind fsm.RecordKind, vault fsm.ID, limit int) error {
-	ids, err := c.View().VaultRecords(kind, vault)
-	if len(ids) >= limit {
-		return ErrTooMany.WithDetail("there are %d of the kind %q already, and there cannot be more", len(ids), kindNames[kind])
+	count, err := c.count(vault, kind)
+	if count >= limit {
+		return ErrTooMany.WithDetail("there are %d of the kind %q already, and there cannot be more", count, kindNames[kind])
 	}
 	return err
 }

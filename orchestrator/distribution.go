@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 	"tumbler/internal/retry"
 	"tumbler/kms"
 )
@@ -274,7 +275,7 @@ func (d *distributor) workOnKeystore(ctx context.Context, id fsm.ID) error {
 		if err != nil || current.Edition != store.Edition {
 			return err
 		}
-		switch keys, err := c.count(id, fsm.KindManagedKey); {
+		switch keys, err := c.countKeysOf(recordlist.Keystore, &current.Entry); {
 		case err != nil:
 			return err
 		case keys == 0 && current.Closing != "":

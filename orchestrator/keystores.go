@@ -346,13 +346,18 @@ func deleteKeystore(c *call, r Request) (*plan, error) {
 
 // checkKeystoreIsEmpty returns ErrInUse if the keystore has one of these keys, or may get one.
 func (c *call) checkKeystoreIsEmpty(k *Keystore, ids []fsm.ID) error {
-	keys, err := loadAll[Key](c, ids)
-	for _, key := range keys {
-		if held := key.CopyIn(k.ID); held != nil && !(key.State == Destroyed && held.InSync) {
-			return ErrInUse.WithDetail("the keystore %q has keys, such as %q: choose the mode %s, %s or %s", k.Name, key.Name, ModeDisconnect, ModeDeactivate, ModeDestroy)
+	for some := range slices.Chunk(ids, 64) { // usually the first key decides
+		keys, err := loadAll[Key](c, some)
+		if err != nil {
+			return err
+		}
+		for _, key := range keys {
+			if held := key.CopyIn(k.ID); held != nil && !(key.State == Destroyed && held.InSync) {
+				return ErrInUse.WithDetail("the keystore %q has keys, such as %q: choose the mode %s, %s or %s", k.Name, key.Name, ModeDisconnect, ModeDeactivate, ModeDestroy)
+			}
 		}
 	}
-	return err
+	return nil
 }
 
 // Health says whether a keystore works. The values are those of the interface /api/v4.

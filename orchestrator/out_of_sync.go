@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 )
 
 const (
@@ -25,8 +26,8 @@ func (held *Copy) isStuck(now fsm.Time) bool {
 
 // CountStuckKeys returns how many keys of all vaults stay out of sync: a keystore differs until
 // somebody asks for a sync, keeps failing, or has waited long for a change. Internal keystores do
-// not count while a restricted master key rotation keeps them waiting. It reads every managed key
-// in this node's state, which may be old.
+// not count while a restricted master key rotation keeps them waiting. It reads the keys that are
+// out of sync in this node's state, which may be old.
 func (s *Service) CountStuckKeys(ctx context.Context) (count int, err error) {
 	err = s.own(ctx, false, func(c *call) error {
 		count = 0
@@ -47,8 +48,16 @@ func (s *Service) CountStuckKeys(ctx context.Context) (count int, err error) {
 }
 
 func (c *call) countStuckKeys(vault fsm.ID) (count int, err error) {
+	candidates := recordlist.Name
+	if c.View().HasRecordLists() {
+		candidates = recordlist.OutOfSync
+		list := recordlist.List{Parent: vault, Kind: uint8(fsm.KindManagedKey), By: candidates}
+		if wrong, err := c.View().CountRecords(list, 0); wrong == 0 {
+			return 0, err
+		}
+	}
 	waits := map[fsm.ID]bool{}
-	err = peekIn(c, vault, func(id fsm.ID, store *Keystore) {
+	err = peekIn(c, vault, recordlist.Name, func(id fsm.ID, store *Keystore) {
 		waits[id] = store.Connection.IsInternal() && c.isRestricted()
 	})
 	if err != nil {
@@ -56,7 +65,7 @@ func (c *call) countStuckKeys(vault fsm.ID) (count int, err error) {
 	}
 	now := c.now()
 	isStuck := func(held Copy) bool { return held.isStuck(now) && !waits[held.Keystore] }
-	err = peekIn(c, vault, func(_ fsm.ID, k *Key) {
+	err = peekIn(c, vault, candidates, func(_ fsm.ID, k *Key) {
 		if slices.ContainsFunc(k.Copies, isStuck) {
 			count++
 		}
@@ -64,25 +73,24 @@ func (c *call) countStuckKeys(vault fsm.ID) (count int, err error) {
 	return count, err
 }
 
-// peekIn calls see for each record of one kind in a vault. It does not authenticate them, so they
+// peekIn calls see for each record in a list of a vault. It does not authenticate them, so they
 // are good for nothing but counting. Otherwise an idle node would decrypt the record key all the
 // time.
-func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, see func(fsm.ID, P)) error {
+func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, by recordlist.By, see func(fsm.ID, P)) error {
 	kind := kindFor[T, P]()
-	ids, err := c.View().VaultRecords(kind.Number, vault)
-	if err != nil {
-		return err
-	}
-	for _, id := range ids {
-		stored, err := c.View().VaultRecord(id)
+	list := recordlist.List{Parent: vault, Kind: uint8(kind.Number), By: by}
+	visit := func(e recordlist.Entry) (bool, error) {
+		stored, err := c.View().VaultRecord(e.ID)
 		if err = errors.Join(err, c.ctx.Err()); err != nil {
-			return err
+			return false, err
 		}
 		decoded, err := kind.Peek(stored)
-		if err != nil {
-			return err
+		if err == nil {
+			see(e.ID, &decoded)
 		}
-		see(id, &decoded)
+		return true, err
 	}
-	return nil
+	return c.View().SeekRecords(func(seeker recordlist.Seeker) error {
+		return recordlist.Join(seeker, []recordlist.List{list}, "", visit)
+	})
 }

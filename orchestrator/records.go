@@ -158,12 +158,6 @@ func loadIn[T any, P pointerTo[T]](c *call, vault fsm.ID) (all []P, _ error) {
 	return all, nil
 }
 
-// count returns how many records of one kind need a record.
-func (c *call) count(id fsm.ID, kind fsm.RecordKind) (int, error) {
-	users, err := c.View().VaultRecordUsers(id, kind)
-	return len(users), err
-}
-
 // changes are what one command of the log does. See fsm.ChangeVaults.
 type changes struct {
 	put, remove, expect []entity

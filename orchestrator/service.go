@@ -94,7 +94,7 @@ const (
 	MaxVaults       = 1000
 	MaxKeystores    = 100    // in a vault
 	MaxTemplates    = 1000   // in a vault
-	MaxKeys         = 50_000 // in a vault. A list reads all of them
+	MaxKeys         = 50_000 // in a vault
 	MaxApprovals    = 1000   // in a vault
 	MaxOwnApprovals = 100    // in a vault, of one user. So nobody can keep others from asking
 	MaxVersions     = 250    // of a key

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/label"
@@ -186,7 +187,7 @@ func exposeTemplate(_ *call, _ Request, t *Template, _ *plan) error {
 }
 
 func (c *call) completeTemplate(t *Template) (err error) {
-	t.Keys, err = c.count(t.ID, fsm.KindManagedKey)
+	t.Keys, err = c.countKeysOf(recordlist.Template, &t.Entry)
 	return err
 }
 

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"iter"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -164,6 +165,52 @@ func (k *KMS) DeleteKMIPCertificate(ctx context.Context, adapter, certificate st
 // KMIPObjects returns a page of the objects of an adapter, the newest first, and how many there are
 // on all pages.
 func (k *KMS) KMIPObjects(ctx context.Context, adapter string, q KMIPObjectQuery) (page []KMIPObject, total int, err error) {
+	return listPage[KMIPObject](ctx, k, request{path: kmipPath(adapter, "kmip_objects"), query: q.query()}, true)
+}
+
+// AllKMIPObjects returns the objects on all pages, in the order of KMIPObjects. q.Limit is the size
+// of the pages that it asks for, and q.Offset is ignored. It ends after the first error.
+func (k *KMS) AllKMIPObjects(ctx context.Context, adapter string, q KMIPObjectQuery) iter.Seq2[KMIPObject, error] {
+	return func(yield func(KMIPObject, error) bool) {
+		for cursor, seen, hasMore := "start", 0, true; hasMore; {
+			page, next, err := k.kmipObjectsAt(ctx, adapter, q, cursor, seen)
+			if cursor != "" && HasReason(err, "BAD_QUERY_PARAM_ERR") { // an older node knows no cursor
+				cursor = ""
+				continue
+			}
+			if err != nil {
+				yield(KMIPObject{}, err)
+				return
+			}
+			for _, o := range page {
+				if !yield(o, nil) {
+					return
+				}
+			}
+			cursor, seen, hasMore = next, seen+len(page), next != "" || cursor == "" && len(page) > 0
+		}
+	}
+}
+
+// kmipObjectsAt returns the page at a cursor, or without one at an offset.
+func (k *KMS) kmipObjectsAt(ctx context.Context, adapter string, q KMIPObjectQuery, cursor string, offset int) (page []KMIPObject, next string, err error) {
+	q.Offset = offset
+	query := q.query()
+	if cursor != "" {
+		query.Del("offset")
+		query.Set("cursor", cursor)
+	}
+	var answer struct {
+		Metadata struct {
+			Next string `json:"nextCursor"`
+		} `json:"metadata"`
+		Resources []KMIPObject `json:"resources"`
+	}
+	err = k.call(ctx, request{method: http.MethodGet, path: kmipPath(adapter, "kmip_objects"), query: query}, nil, &answer)
+	return answer.Resources, answer.Metadata.Next, err
+}
+
+func (q KMIPObjectQuery) query() url.Values {
 	query, states := ListOptions{Limit: q.Limit, Offset: q.Offset}.query(), []string{}
 	for _, state := range q.States {
 		states = append(states, strconv.Itoa(state))
@@ -174,7 +221,7 @@ func (k *KMS) KMIPObjects(ctx context.Context, adapter string, q KMIPObjectQuery
 	if q.Name != "" {
 		query.Set("name", q.Name)
 	}
-	return listPage[KMIPObject](ctx, k, request{path: kmipPath(adapter, "kmip_objects"), query: query}, true)
+	return query
 }
 
 // CreateKMIPKey creates an active AES key of 256 bits in an adapter, for clients that cannot create

@@ -103,7 +103,49 @@ func (r Resources[T, F]) Delete(ctx context.Context, id string, o ChangeOptions)
 // List returns all resources that the filter selects, without their ETags. filter has parameters
 // such as vault.id, and may be nil.
 func (r Resources[T, F]) List(ctx context.Context, filter url.Values) ([]T, error) {
+	if r.name != r.kms.Vaults().name { // all vaults fit on one page
+		// An older node knows no cursor, and no node has one for every order.
+		if all, err := r.listWithCursor(ctx, filter); !HasReason(err, "BAD_QUERY_PARAM_ERR") {
+			return all, err
+		}
+	}
 	return r.list(ctx, r.name, filter)
+}
+
+func (r Resources[T, F]) listWithCursor(ctx context.Context, filter url.Values) ([]T, error) {
+	all := []T{}
+	for cursor := "start"; cursor != ""; {
+		query := url.Values{"limit": {strconv.Itoa(maxPage)}}
+		maps.Copy(query, filter)
+		query.Set("cursor", cursor)
+		answer, err := callFor[map[string]json.RawMessage](ctx, r.kms, request{method: http.MethodGet, path: r.name, query: query}, nil)
+		if err != nil {
+			return all, err
+		}
+		var page []T
+		if page, cursor, err = decodeCursorPage[T](answer, r.name); err != nil {
+			return all, err
+		}
+		all = append(all, page...)
+	}
+	return all, nil
+}
+
+// decodeCursorPage is like decodePage, and returns the cursor of the next page or "".
+func decodeCursorPage[T any](answer map[string]json.RawMessage, name string) (page []T, next string, err error) {
+	if raw, hasNext := answer["next_cursor"]; hasNext {
+		err = json.Unmarshal(raw, &next)
+	}
+	if err = cmp.Or(err, json.Unmarshal(answer[name], &page)); err != nil {
+		return nil, "", undecodableList(name, err)
+	}
+	return page, next, nil
+}
+
+// First returns the first resources that the filter selects, and how many it selects in all. limit
+// is 1 to 1,000.
+func (r Resources[T, F]) First(ctx context.Context, filter url.Values, limit int) (first []T, total int, err error) {
+	return r.page(ctx, r.name, filter, 0, limit)
 }
 
 // Count returns how many resources the filter selects.
@@ -137,9 +179,13 @@ func (r Resources[T, F]) page(ctx context.Context, path string, filter url.Value
 // together.
 func decodePage[T any](answer map[string]json.RawMessage, name string) (page []T, total int, err error) {
 	if err := cmp.Or(json.Unmarshal(answer[name], &page), json.Unmarshal(answer["total_count"], &total)); err != nil {
-		return nil, 0, fmt.Errorf("decoding the list of %s: %w: use the same release of Tumbler here and on the node", name, err)
+		return nil, 0, undecodableList(name, err)
 	}
 	return page, total, nil
+}
+
+func undecodableList(name string, err error) error {
+	return fmt.Errorf("decoding the list of %s: %w: use the same release of Tumbler here and on the node", name, err)
 }
 
 // ManagedKeyVersions returns the versions of a key.

@@ -45,3 +45,32 @@ func TestAListHasAllPages(t *testing.T) {
 		t.Errorf("got %+v, %v", all, err)
 	}
 }
+
+// The second page is empty. A node of an older release may take over at any page.
+func TestListsFollowCursorsOrFallBackToOffsets(t *testing.T) {
+	for _, refused := range []string{"none", "start", "third"} {
+		k := newKMSClient(t, &fakeKMS{handle: func(w http.ResponseWriter, r *http.Request) {
+			at := r.FormValue("cursor")
+			if at == refused || at == "" && refused == "none" {
+				w.WriteHeader(http.StatusBadRequest)
+				fmt.Fprintf(w, `{"errors":%s,"resources":[{"errorMsg":"bad","reasons":%[1]s}]}`, `[{"code":"BAD_QUERY_PARAM_ERR","message":"bad"}]`)
+				return
+			}
+			const a, b = `{"id":"a"}`, `{"id":"b"}`
+			page := map[string]string{"start": a, "third": b, "": a, "0": a, "1": b}[at+r.FormValue("offset")]
+			next := map[string]string{"start": "second", "second": "third"}[at]
+			fmt.Fprintf(w, `{"total_count":2,"managed_keys":[%s],"next_cursor":%q,"resources":[%[1]s],"metadata":{"nextCursor":%[2]q}}`, page, next)
+		}}, "secret")
+		got := ""
+		keys, err := k.ManagedKeys().List(t.Context(), nil)
+		for _, key := range keys {
+			got += key.ID
+		}
+		for o, failed := range k.AllKMIPObjects(t.Context(), "first", KMIPObjectQuery{}) {
+			got, err = got+o.ID, errors.Join(err, failed)
+		}
+		if got != "abab" || err != nil {
+			t.Errorf("with the cursor %s refused: got %q, %v", refused, got, err)
+		}
+	}
+}

@@ -192,6 +192,9 @@ func FuzzResponses(f *testing.F) {
 		checkRoundTrip[Template](t, body)
 		checkRoundTrip[ManagedKey](t, body)
 		checkRoundTrip[Approval](t, body)
+		if _, next, err := decodeCursorPage[ManagedKey](map[string]json.RawMessage{"keys": []byte("[]"), "next_cursor": body}, "keys"); err == nil && !json.Valid(body) {
+			t.Errorf("%q is read as %q", body, next)
+		}
 		if page, _, err := decodePage[ManagedKey](map[string]json.RawMessage{"keys": body, "total_count": []byte("1")}, "keys"); err == nil && !json.Valid(body) {
 			t.Errorf("%q is read as %+v", body, page)
 		}

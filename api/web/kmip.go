@@ -5,13 +5,12 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"net/http"
-	"slices"
-	"strconv"
 	"strings"
 
 	"tumbler/api/web/theme"
 	"tumbler/fsm"
 	kmipstore "tumbler/internal/service/kmip"
+	"tumbler/internal/service/listing"
 	"tumbler/kms"
 	"tumbler/label"
 )
@@ -157,18 +156,17 @@ func (p *adapterPage) addClients() error {
 // addObjects adds the objects that the address asks for.
 func (p *adapterPage) addObjects() error {
 	query, path := p.r.URL.Query(), p.Adapter.URL
-	state := query.Get("state")
-	offset, err := strconv.Atoi(cmp.Or(query.Get("offset"), "0"))
-	if p.Destroyed = state == "destroyed"; err != nil || offset < 0 || state != "" && !p.Destroyed {
+	state, cursor := query.Get("state"), query.Get("cursor")
+	if p.Destroyed = state == "destroyed"; state != "" && !p.Destroyed {
 		return errNoPage
 	}
 	p.Search = when(!p.Destroyed, query.Get("q")) // a name can begin or end with a space
 	p.Filters = []filter{{"Not destroyed", path, !p.Destroyed}, {"Destroyed: " + theme.Count(p.Adapter.Objects.Destroyed), address(path, "state", "destroyed"), p.Destroyed}}
-	found, err := p.findObjects(offset)
+	found, err := p.findObjects(cmp.Or(cursor, listing.Start))
 	if err != nil {
 		return err
 	}
-	for _, o := range found[:min(len(found), kmipObjectsPerPage)] {
+	for _, o := range found.Rows {
 		row := objectRow{Object: o, UUID: kms.FormatID(o.ID), Label: shorten(o.Name)}
 		fields := []string{"name", row.UUID[:confirmedDigits], "object", row.UUID, "label", row.Label, "state", state,
 			"active", when(o.State == kmipstore.Active || o.State == kmipstore.PreActive, "yes"), "compromised", when(row.IsCompromised(), "yes")}
@@ -178,30 +176,21 @@ func (p *adapterPage) addObjects() error {
 		row.Delete = p.addFor("delete-object", "", fields...).about(row.UUID)
 		p.Objects = append(p.Objects, row)
 	}
-	p.pager = pager{when(len(found) > 0, theme.Sentence(words(len(p.Objects), "object"))+" on this page"),
-		when(offset > 0, address(path, "q", p.Search, "state", state)),
-		when(len(found) > kmipObjectsPerPage, address(path, "q", p.Search, "state", state, "offset", strconv.Itoa(offset+kmipObjectsPerPage)))}
+	p.pager = pager{when(len(found.Rows) > 0, theme.Sentence(words(len(p.Objects), "object"))+" on this page"),
+		when(cursor != "", address(path, "q", p.Search, "state", state)),
+		when(found.Next != "", address(path, "q", p.Search, "state", state, "cursor", found.Next))}
 	return nil
 }
 
-// findObjects returns the objects of one page, and one more if there is a next page. The last one
-// that was created, or destroyed, comes first.
-func (p *adapterPage) findObjects(offset int) ([]kmipstore.Object, error) {
-	q := kmipstore.ObjectQuery{Page: kmipstore.Page{Offset: offset, Limit: kmipObjectsPerPage + 1}, Name: p.Search,
+// findObjects returns the objects of one page. The last one that was created, or destroyed, comes
+// first.
+func (p *adapterPage) findObjects(cursor string) (listing.Page[kmipstore.Object], error) {
+	q := kmipstore.ObjectQuery{Page: kmipstore.Page{Limit: kmipObjectsPerPage}, Name: p.Search,
 		States: []kmipstore.State{kmipstore.PreActive, kmipstore.Active, kmipstore.Deactivated, kmipstore.Compromised}}
-	if p.Destroyed { // the store lists these in the other order
-		end := int(p.Adapter.Objects.Destroyed) - offset
-		if end <= 0 {
-			return nil, nil
-		}
-		q.States, q.Limit = []kmipstore.State{kmipstore.Destroyed, kmipstore.DestroyedCompromised}, min(q.Limit, end)
-		q.Offset = end - q.Limit
-	}
-	found, _, err := p.s.kmip().Objects(p.r.Context(), p.r.caller, p.Adapter.UUID, q)
 	if p.Destroyed {
-		slices.Reverse(found)
+		q.States = []kmipstore.State{kmipstore.Destroyed, kmipstore.DestroyedCompromised}
 	}
-	return found, err
+	return p.s.kmip().ObjectPage(p.r.Context(), p.r.caller, p.Adapter.UUID, q, cursor, p.Destroyed)
 }
 
 // adapterURL returns the URL of the page from which a form about an adapter was sent.

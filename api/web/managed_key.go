@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"tumbler/api/web/theme"
+	"tumbler/internal/service/listing"
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -28,7 +29,7 @@ type managedVersion struct {
 }
 
 // isOutOfSync is also true while a change is on its way to the keystore, as in /api/v4.
-func isOutOfSync(held orchestrator.Copy) bool { return !held.InSync }
+func isOutOfSync(held orchestrator.Copy) bool { return !held.InSync || held.Failures > 0 }
 
 // Sentence is sentence for templates.
 func (*vaultPage) Sentence(text string) string { return sentence(text) }
@@ -47,23 +48,11 @@ func managedKeyURL(k kms.Key) string {
 	return when(isID && k.Created.By == kms.ByOrchestrator, recordURL("managed-keys", id))
 }
 
-// showOutOfSync lists the first keys of all vaults that are out of sync. It reads one vault after
-// the other, since together they can have more keys than one list.
-func (s *Server) showOutOfSync(w http.ResponseWriter, r *request) error {
-	vaults, err := s.Orchestrator.Vaults(r.Context(), r.caller)
-	if err != nil {
-		return err
-	}
+// showOutOfSync lists the first keys of all vaults that are out of sync.
+func (s *Server) showOutOfSync(w http.ResponseWriter, r *request) (err error) {
 	p := &vaultPage{}
-	for _, v := range vaults {
-		if v.Keys == 0 || len(p.Keys) > keysPerPage {
-			continue
-		}
-		keys, err := s.Orchestrator.Keys(r.Context(), r.caller, kms.FormatID(v.ID))
-		if err != nil {
-			return err
-		}
-		p.Keys = append(p.Keys, slices.DeleteFunc(keys, (*orchestrator.Key).InSync)...)
+	if p.Keys, err = s.managedKeys(r, managedQuery{Filters: []managedFilter{onlyOutOfSync}, Cursor: listing.Start}); err != nil {
+		return err
 	}
 	if p.formPage, err = s.newFormPage(r, "vaults", "Out of sync"); err != nil {
 		return err

@@ -145,7 +145,7 @@ func (s *Server) showVaults(w http.ResponseWriter, r *request) (err error) {
 
 // showVault shows one page of the matrix of keys and keystores. The headline is about all keys.
 func (s *Server) showVault(w http.ResponseWriter, r *request) error {
-	keys, err := s.Orchestrator.Keys(r.Context(), r.caller, r.PathValue("id"))
+	wrong, err := s.Orchestrator.KeyPage(r.Context(), r.caller, managedQuery{Filters: []managedFilter{onlyOutOfSync}, Limit: 1}, r.PathValue("id"))
 	if err != nil {
 		return err
 	}
@@ -158,8 +158,10 @@ func (s *Server) showVault(w http.ResponseWriter, r *request) error {
 		return err
 	}
 	v := p.Vault
-	isInSync := p.describeVault(keys)
-	p.chooseKeys(keys)
+	p.describeVault(wrong)
+	if err := p.chooseKeys(wrong.Total); err != nil {
+		return err
+	}
 	var names []string
 	for _, t := range templates {
 		if !t.Archived {
@@ -170,68 +172,10 @@ func (s *Server) showVault(w http.ResponseWriter, r *request) error {
 		cmp.Or(when(v.Keystores == 0, "Add a keystore first."), when(len(names) == 0, "Add a template first.")))
 	create.choices = names
 	sync := p.addFor(&v.Entry, "sync-vault", cmp.Or(when(v.Keys == 0, "The vault has no keys."), when(v.SyncAsked != 0, "A sync of all keys is running.")))
-	if p.Main, p.Actions = create, []*form{sync}; !isInSync {
+	if p.Main, p.Actions = create, []*form{sync}; wrong.Total > 0 {
 		p.Main, p.Actions = sync, []*form{create}
 	}
 	return s.show(w, r, "vault", p)
-}
-
-// describeVault writes the headline. It reports whether no key is out of sync.
-func (p *vaultPage) describeVault(keys []*orchestrator.Key) bool {
-	var example string
-	var wrong int
-	for _, k := range keys {
-		if i := slices.IndexFunc(k.Copies, isOutOfSync); i >= 0 {
-			if wrong++; wrong == 1 {
-				example = k.Name + " in " + describeCopy(k.Copies[i])
-			}
-		}
-	}
-	some := func(n int, state string) string {
-		if n == len(keys) {
-			return fmt.Sprintf("%s in %s %s %s", theme.Sentence(theme.All(uint64(n), "key")), p.Vault.Name, byNumber(n, "is", "are"), state)
-		}
-		return fmt.Sprintf("%s of %s in %s %s %s", theme.Sentence(strings.Fields(words(n, "key"))[0]), words(len(keys), "key"), p.Vault.Name, byNumber(n, "is", "are"), state)
-	}
-	switch {
-	case len(keys) == 0:
-		p.Headline, p.Text = p.Vault.Name+" has no keys yet", "A key needs a keystore, and a template that selects the keystore."
-	case wrong > 0:
-		p.Headline = some(wrong, "out of sync")
-		p.Text = byNumber(wrong, "It is ", "The first is ") + example + when(wrong < len(keys), " Every other key is in sync in all its keystores.")
-	default:
-		p.Headline, p.Text = some(len(keys), "in sync"), "Every key was in sync in all its keystores at its last check."
-	}
-	return wrong == 0
-}
-
-// chooseKeys selects the keys that the address asks for, and the keystores that have any of them.
-func (p *vaultPage) chooseKeys(keys []*orchestrator.Key) {
-	query := p.r.URL.Query()
-	p.Search, p.OutOfSync = strings.TrimSpace(query.Get("q")), query.Get("show") == "out-of-sync"
-	link := func(outOfSync bool, after string) string {
-		return address(recordURL("vaults", p.Vault.ID), "q", p.Search, "show", when(outOfSync, "out-of-sync"), "after", after)
-	}
-	p.Filters = []filter{{"All", link(false, ""), !p.OutOfSync}, {"Out of sync", link(true, ""), p.OutOfSync}}
-	search, after := strings.ToLower(p.Search), query.Get("after")
-	keys = slices.DeleteFunc(keys, func(k *orchestrator.Key) bool {
-		return !strings.Contains(strings.ToLower(k.Name), search) || p.OutOfSync && k.InSync()
-	})
-	slices.SortFunc(keys, func(a, b *orchestrator.Key) int { return strings.Compare(a.Name, b.Name) })
-	first, _ := slices.BinarySearchFunc(keys, after+"\x00", func(k *orchestrator.Key, name string) int { return strings.Compare(k.Name, name) })
-	end := min(first+keysPerPage, len(keys))
-	p.Keys, p.First = keys[first:end], when(after != "", link(p.OutOfSync, ""))
-	if p.Found = when(end > first, fmt.Sprintf("%s to %s of %s", p.Count(first+1), p.Count(end), p.Count(len(keys)))); end < len(keys) {
-		p.Next = link(p.OutOfSync, keys[end-1].Name)
-	}
-	for _, k := range p.Keys {
-		for _, held := range k.Copies {
-			if !slices.ContainsFunc(p.Keystores, func(store *orchestrator.Keystore) bool { return store.ID == held.Keystore }) {
-				p.Keystores = append(p.Keystores, held.Store)
-			}
-		}
-	}
-	slices.SortFunc(p.Keystores, func(a, b *orchestrator.Keystore) int { return strings.Compare(a.Name, b.Name) })
 }
 
 func (s *Server) showKeystores(w http.ResponseWriter, r *request) error {

@@ -165,12 +165,21 @@ func (k kind[T, F]) find(c *call) (found T, err error) {
 	if err != nil {
 		return found, err
 	}
-	if k.noun == "key" { // for a label a node reads one key, and not all
-		if keys, err := r.List(c.ctx, inVault(v.ID, "label", word)); err == nil && len(keys) == 1 && k.entry(keys[0]).Name == word {
+	filter, list := inVault(v.ID), "tumbler "+k.noun+" list"
+	if k.noun == "key" { // a vault has too many keys to list them all
+		filter = inVault(v.ID, "label", word)
+		if keys, err := r.List(c.ctx, filter); err != nil {
+			return found, err
+		} else if len(keys) == 1 && k.entry(keys[0]).Name == word {
 			word = k.entry(keys[0]).ID
+		} else if prefix := strings.ToLower(strings.TrimSuffix(word, "...")); command.HasIDPrefix(prefix, word) {
+			filter = inVault(v.ID, "id_prefix", prefix)
 		}
 	}
-	found, err = pick(c, r, k.entry, word, k.noun, "tumbler "+k.noun+" list", inVault(v.ID))
+	found, err = pick(c, r, k.entry, word, k.noun, list, filter)
+	if client.HasReason(err, "BAD_QUERY_PARAM_ERR") { // an older node cannot filter by id
+		found, err = pick(c, r, k.entry, word, k.noun, list, inVault(v.ID))
+	}
 	if e := k.entry(found); err == nil && e.Vault.ID != v.ID {
 		err = c.UsageErrorf("the %s is in the vault %q, not in %q", k.noun, e.Vault.Name, v.Name)
 	}

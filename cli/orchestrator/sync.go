@@ -35,7 +35,7 @@ func sync(c *call) error {
 		return err
 	}
 	if isOutOfSync(k) {
-		return stillOutOfSync([]client.ManagedKey{k})
+		return stillOutOfSync([]client.ManagedKey{k}, 1)
 	}
 	for _, held := range k.Copies {
 		if held.Pending { // so its status is from before the sync
@@ -67,12 +67,13 @@ func syncAll(c *call) error {
 	if err != nil {
 		return err
 	}
-	left, err := c.kms.ManagedKeys().List(c.ctx, inVault(v.ID, filterSync, outOfSync))
+	const shown = 10
+	first, left, err := c.kms.ManagedKeys().First(c.ctx, inVault(v.ID, filterSync, outOfSync), shown)
 	switch {
 	case err != nil:
 		return err
-	case len(left) > 0:
-		return stillOutOfSync(left)
+	case left > 0:
+		return stillOutOfSync(first, left)
 	case !isDone:
 		return fmt.Errorf("%w: no key has finished for %s. `tumbler keystore status KEYSTORE` shows whether a keystore answers. The cluster continues: "+
 			"`tumbler key list --out-of-sync` shows what is left. Next time, --patience lets this command wait longer", command.ErrIncomplete, patience)
@@ -108,27 +109,26 @@ func (c *call) waitForSync(v client.Vault, patience time.Duration) (isDone bool,
 		if isDone = !v.Syncing && left == 0; isDone || time.Since(lastChange) > patience {
 			return isDone, nil
 		}
-		if !retry.Sleep(c.ctx, max(200*time.Millisecond, 3*time.Since(began))) { // for a count the node reads all keys, so leave it time for the sync
+		if !retry.Sleep(c.ctx, max(200*time.Millisecond, 3*time.Since(began))) { // for a count an older node reads all keys, so leave it time for the sync
 			return false, c.ctx.Err()
 		}
 	}
 }
 
 // stillOutOfSync returns the error that says which keystores do not have these keys as they should,
-// and why.
-func stillOutOfSync(left []client.ManagedKey) error {
-	const most = 10
+// and why. They are the first of total such keys.
+func stillOutOfSync(first []client.ManagedKey, total int) error {
 	var text strings.Builder
-	for _, k := range left[:min(len(left), most)] {
+	for _, k := range first {
 		for _, held := range k.Copies {
 			if !held.InSync() {
 				text.WriteString(command.Sprintf("\n%s in %s: %s", k.Label, held.Keystore.Name, held.Detail))
 			}
 		}
 	}
-	if len(left) > most {
-		fmt.Fprintf(&text, "\nand %d more: `tumbler key list --out-of-sync` lists all", len(left)-most)
+	if total > len(first) {
+		fmt.Fprintf(&text, "\nand %d more: `tumbler key list --out-of-sync` lists all", total-len(first))
 	}
 	return fmt.Errorf("%w: %s still out of sync:%s\n`tumbler keystore status KEYSTORE` shows whether a keystore works", command.ErrIncomplete,
-		command.Plural(len(left), "key"), text.String())
+		command.Plural(total, "key"), text.String())
 }

@@ -80,13 +80,13 @@ func showVault(c *call) error {
 	if err != nil {
 		return err
 	}
-	all, err := c.kms.ManagedKeys().List(c.ctx, inVault(v.ID))
+	all, total, err := c.keysToShow(v)
 	if err != nil {
 		return err
 	}
 	return c.PrintResult(map[string]any{"vault": v, "keystores": stores, "keys": all}, func(w io.Writer) {
 		printVault(w, v)
-		printMatrix(w, all, stores)
+		printMatrix(w, all, total, stores)
 		if slices.ContainsFunc(all, isOutOfSync) {
 			command.PrintLine(w, "\n! is out of sync. `tumbler key show KEY` says why, and\n`tumbler key sync --all` settles it.")
 		}
@@ -96,9 +96,25 @@ func showVault(c *call) error {
 // The most keys in a matrix, and the most keystores side by side.
 const matrixRows, matrixColumns = 50, 3
 
+// keysToShow returns the keys that fit into a matrix, or all for JSON, and how many the vault has.
+func (c *call) keysToShow(v client.Vault) (shown []client.ManagedKey, total int, err error) {
+	if c.JSON || v.Keys <= matrixRows {
+		shown, err = c.kms.ManagedKeys().List(c.ctx, inVault(v.ID))
+		return shown, len(shown), err
+	}
+	for _, flag := range []string{outOfSync, "ok"} {
+		first, count, err := c.kms.ManagedKeys().First(c.ctx, inVault(v.ID, filterSync, flag), matrixRows)
+		if err != nil {
+			return nil, 0, err
+		}
+		shown, total = append(shown, first...), total+count
+	}
+	return shown, total, nil
+}
+
 // printMatrix prints a row for each key, and a column for each keystore. Keys that are out of sync
-// come first.
-func printMatrix(w io.Writer, all []client.ManagedKey, stores []client.Keystore) {
+// come first. The vault has total keys.
+func printMatrix(w io.Writer, all []client.ManagedKey, total int, stores []client.Keystore) {
 	if len(all) == 0 {
 		return
 	}
@@ -123,8 +139,8 @@ func printMatrix(w io.Writer, all []client.ManagedKey, stores []client.Keystore)
 		command.PrintLine(w, "")
 		t.Print(w)
 	}
-	if len(rows) > matrixRows {
-		command.PrintLine(w, "and %s: `tumbler key list` lists all.", command.Plural(len(rows)-matrixRows, "more key"))
+	if total > matrixRows {
+		command.PrintLine(w, "and %s: `tumbler key list` lists all.", command.Plural(total-matrixRows, "more key"))
 	}
 }
 

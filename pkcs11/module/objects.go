@@ -328,6 +328,9 @@ func (s *Session) FindInit(wanted ck.Template) error {
 	uniqueID, wanted := wanted.Only(ck.CKA_UNIQUE_ID), wanted.With()
 	delete(wanted, ck.CKA_UNIQUE_ID)
 	request := &wire.FindObjectsRequest{Session: a.session, Template: wire.AttributesOf(wanted)}
+	if len(uniqueID) > 0 { // pages are sorted by id, so the object can only begin this one
+		request.After = idBefore(uniqueID[ck.CKA_UNIQUE_ID])
+	}
 	for more := !wanted.IsFalse(ck.CKA_TOKEN); more; {
 		var page wire.ObjectList
 		if err := a.call(client.Tokens+"FindObjects", request, &page); err != nil {
@@ -336,7 +339,7 @@ func (s *Session) FindInit(wanted ck.Template) error {
 		for _, o := range page.Objects {
 			found, request.After = append(found, s.rememberStored(o)), o.ID
 		}
-		more = page.More
+		more = page.More && len(uniqueID) == 0
 	}
 	s.module.mu.RLock()
 	defer s.module.mu.RUnlock()
@@ -352,6 +355,21 @@ func (s *Session) FindInit(wanted ck.Template) error {
 	slices.Sort(found)
 	s.found = found
 	return nil
+}
+
+// idBefore returns the id that precedes a value of CKA_UNIQUE_ID. If the value is no id, it returns
+// the highest one, which no object follows.
+func idBefore(uniqueID []byte) []byte {
+	id, err := uuid.ParseBytes(uniqueID)
+	if err != nil {
+		id = uuid.Nil
+	}
+	for i := range slices.Backward(id[:]) {
+		if id[i]--; id[i] != 0xff {
+			break
+		}
+	}
+	return id[:]
 }
 
 // Find is C_FindObjects.

@@ -2,6 +2,7 @@ package conformance_test
 
 import (
 	"maps"
+	"net/http"
 	"reflect"
 	"slices"
 	"strings"
@@ -198,5 +199,16 @@ var listMethods = ukoMethods{
 		k, want := u.registered()
 		options := u.sdk.NewListAssociatedResourcesForTargetKeystoreOptions(*k.ReferencedKeystores[0].ID).SetLimit(2).SetSort(byName)
 		u.equal(paged(u, "name", must(u.sdk.NewAssociatedResourcesForTargetKeystorePager(options))), want)
+
+		var names []any
+		for cursor := any("start"); cursor != nil; {
+			page := u.call(http.StatusOK, "GET", "keystores/"+*options.ID+"/associated_resources?limit=2&cursor="+cursor.(string), nil)
+			for _, r := range convert[[]object](page["associated_resources"]) {
+				names = append(names, r["name"])
+			}
+			cursor = page["next_cursor"]
+			require.LessOrEqual(u, len(names), len(want))
+		}
+		require.ElementsMatch(u, want, names)
 	},
 }

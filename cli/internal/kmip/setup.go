@@ -196,15 +196,13 @@ func findOrCreateKey(ctx context.Context, kms *client.KMS, a client.KMIPAdapter)
 		return none, fmt.Errorf("the program needs one active symmetric key with the name %s, but the adapter has other objects with that name: "+
 			"`tumbler kmip object list --adapter %[1]s --name %[1]s` lists them", a.Name)
 	}
-	const perPage = 5000
-	for offset := 0; uint64(offset) < a.DestroyedObjects; offset += perPage {
-		page, _, err := kms.KMIPObjects(ctx, a.ID, client.KMIPObjectQuery{States: destroyedStates, Limit: perPage, Offset: offset})
+	for o, err := range kms.AllKMIPObjects(ctx, a.ID, client.KMIPObjectQuery{States: destroyedStates, Limit: 5000}) {
 		if err != nil {
 			return none, err
 		}
-		if n := slices.IndexFunc(page, func(o client.KMIPObject) bool { return o.Name == a.Name }); n >= 0 {
+		if o.Name == a.Name {
 			return none, fmt.Errorf("a client has destroyed the key %s: run `tumbler kmip object restore --adapter %[1]s --activate %s`. "+
-				"If no data needs it, `tumbler kmip object create` makes a new one", a.Name, page[n].ID)
+				"If no data needs it, `tumbler kmip object create` makes a new one", a.Name, o.ID)
 		}
 	}
 	return kms.CreateKMIPKey(ctx, a.ID, a.Name)

@@ -51,7 +51,7 @@ func KMIPEndpoints(service *kms.Service, address string) []route.Endpoint {
 		route.NewEndpoint("POST", certificates, kms.ActionCreateKMIPCertificate, route.RequiredBody, s.addCertificate),
 		route.NewEndpoint("GET", certificates+"/{certificate}", read, route.NoBody, s.getCertificate),
 		route.NewEndpoint("DELETE", certificates+"/{certificate}", kms.ActionDeleteKMIPCertificate, route.NoBody, s.deleteCertificate),
-		route.NewEndpoint("GET", objects, kms.ActionListKMIPObjects, route.NoBody, s.listObjects, "limit", "offset", "totalCount", "state", "name"),
+		route.NewEndpoint("GET", objects, kms.ActionListKMIPObjects, route.NoBody, s.listObjects, "limit", "offset", "totalCount", "state", "name", "cursor"),
 		route.NewEndpoint("GET", objects+"/{object}", read, route.NoBody, s.getObject),
 		route.NewEndpoint("DELETE", objects+"/{object}", kms.ActionDeleteKMIPObject, route.NoBody, s.deleteObject, "force"),
 
@@ -218,8 +218,13 @@ func (s *kmipServer) listObjects(ctx context.Context, r route.Request, _ route.E
 				"and 6 (Destroyed Compromised), separated by commas")
 		}
 	}
+	cursor := parseCursor(r.Query)
 	if r.Query.Err != nil {
 		return route.Response{}, r.Query.Err
+	}
+	if cursor != "" {
+		page, err := s.kmip.ObjectPage(ctx, r.Caller, r.PathValue("adapter"), q, cursor, false)
+		return ok(collect(toObject, page.Rows...).withTotal(q.WithTotal && page.HasTotal, page.Total).withCursor(cursor, page.Next), err)
 	}
 	found, total, err := s.kmip.Objects(ctx, r.Caller, r.PathValue("adapter"), q)
 	return ok(collect(toObject, found...).withTotal(q.WithTotal, total), err)

@@ -3,14 +3,15 @@ package managedkeys
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/call"
+	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/keystore"
 	"tumbler/kms"
@@ -190,14 +191,15 @@ func toV4KeyList(page v4Page, rows []managedVersion) *v4ManagedKeyList {
 }
 
 var keyColumns = entryColumns(func(k managedVersion) *orchestrator.Entry { return &k.Entry },
-	textColumn("label", equals, func(k managedVersion) string { return k.Name }),
-	textColumn("state", isAnyOf, func(k managedVersion) string { return string(k.state()) }, filterKeyStates...),
-	textColumn("algorithm", isAnyOf, func(managedVersion) string { return orchestrator.Algorithm }, filterAlgorithms...),
+	textColumn("label", equals, func(k managedVersion) string { return k.Name }).sortedBy(recordlist.Name).foundBy(withName),
+	textColumn("id_prefix", beginsWith, func(k managedVersion) string { return kms.FormatID(k.ID) }).foundBy(withIDPrefix),
+	textColumn("state", isAnyOf, func(k managedVersion) string { return string(k.state()) }, filterKeyStates...).foundBy(withStates),
+	constantColumn[managedVersion]("algorithm", orchestrator.Algorithm, filterAlgorithms...),
 	numberColumn("size", isAtNumber, func(k managedVersion) int { return k.Bits }),
 	numberColumn("version", sortOnly, func(k managedVersion) int { return int(k.number) }),
 	timeColumn("activation_date", func(k managedVersion) fsm.Time { return k.Activation }),
-	timeColumn("expiration_date", func(k managedVersion) fsm.Time { return k.Expiration }),
-	timeColumn("deactivation_date", func(k managedVersion) fsm.Time { return k.Expiration }), // the published service has two names for it
+	timeColumn("expiration_date", func(k managedVersion) fsm.Time { return k.Expiration }).sortedBy(recordlist.Expiration),
+	timeColumn("deactivation_date", func(k managedVersion) fsm.Time { return k.Expiration }).sortedBy(recordlist.Expiration), // the published service has two names for it
 	timeColumn("rotated_at", managedVersion.rotatedAt),
 	textsColumn("referenced_keystores[].type", isAnyOf, managedVersion.keystoreTypes, filterKeystoreTypes...),
 	textsColumn("instances[].keystore.type", isAnyOf, managedVersion.keystoreTypes, filterKeystoreTypes...),
@@ -205,34 +207,32 @@ var keyColumns = entryColumns(func(k managedVersion) *orchestrator.Entry { retur
 		return mapSlice(k.selected(), func(held orchestrator.Copy) string { return held.Store.Name })
 	}),
 	textColumn("template.name", beginsWith, func(k managedVersion) string { return k.TemplateName }),
-	textColumn("template.id", isAnyOf, func(k managedVersion) string { return kms.FormatID(k.Template) }),
+	textColumn("template.id", isAnyOf, func(k managedVersion) string { return kms.FormatID(k.Template) }).foundBy(withTemplates),
 	textsColumn("template.type[]", isAnyOf, func(k managedVersion) []string { return k.TemplateTypes }, filterTemplateTypes...),
-	textColumn("managing_systems", isAnyOf, func(managedVersion) string { return managingSystem }, filterSystems...),
+	constantColumn[managedVersion]("managing_systems", managingSystem, filterSystems...),
 	textColumn("keystore_sync_flag", equals, func(k managedVersion) string {
 		if slices.ContainsFunc(k.Copies, func(held orchestrator.Copy) bool { return syncFlag(held) != flagOK }) {
 			return flagOutOfSync
 		}
 		return flagOK
-	}, flagOK, flagOutOfSync),
+	}, flagOK, flagOutOfSync).foundBy(withSyncFlag),
 	textColumn("pending", equals, func(k managedVersion) string {
 		return strconv.FormatBool(slices.ContainsFunc(k.Copies, func(held orchestrator.Copy) bool { return held.Pending }))
-	}, "true", "false"),
+	}, "true", "false").foundBy(withPending),
 )
 
-func (s *server) listManagedKeys(ctx context.Context, r route.Request) ([]managedVersion, error) {
-	vaults := wantedVaults(r)
-	if len(vaults) != 1 || !r.Query.Values.Has("label") {
-		keys, err := s.orchestrator.Keys(ctx, r.Caller, vaults...)
-		return mapSlice(keys, versionInUse), err
+// keyPage is orchestrator.Service.KeyPage for the versions that are in use.
+func (s *server) keyPage(ctx context.Context, caller kms.Caller, q listing.Query[managedVersion], vaults ...string) (listing.Page[managedVersion], error) {
+	type key = *orchestrator.Key
+	forKeys := listing.Query[key]{Order: q.Order, SortsTies: q.SortsTies, Limit: q.Limit, Offset: q.Offset, Cursor: q.Cursor}
+	forKeys.Filters = mapSlice(q.Filters, func(f listing.Filter[managedVersion]) listing.Filter[key] {
+		return listing.Filter[key]{Matches: func(k key) bool { return f.Matches(versionInUse(k)) }, Subset: f.Subset}
+	})
+	if q.Compare != nil {
+		forKeys.Compare = func(a, b key) int { return q.Compare(versionInUse(a), versionInUse(b)) }
 	}
-	key, err := s.orchestrator.KeyByLabel(ctx, r.Caller, vaults[0], r.Query.Values.Get("label"))
-	if err == nil {
-		return []managedVersion{versionInUse(key)}, nil
-	}
-	if errors.Is(err, orchestrator.ErrNotFound) { // the list is empty, unless it is the vault that is missing
-		_, err = s.orchestrator.Vault(ctx, r.Caller, vaults[0])
-	}
-	return nil, err
+	page, err := s.orchestrator.KeyPage(ctx, caller, forKeys, vaults...)
+	return listing.Convert(page, versionInUse), err
 }
 
 // listKeyVersions returns the newest version first. Each has the time of its own creation.

@@ -3,10 +3,11 @@ package managedkeys
 import (
 	"cmp"
 	"context"
-	"slices"
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
+	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/keystore"
 	"tumbler/kms"
@@ -76,7 +77,7 @@ func toV4KeystoreList(page v4Page, rows []*orchestrator.Keystore) *v4KeystoreLis
 }
 
 var keystoreColumns = entryColumns(func(k *orchestrator.Keystore) *orchestrator.Entry { return &k.Entry },
-	textColumn("name", contains, func(k *orchestrator.Keystore) string { return k.Name }),
+	textColumn("name", contains, func(k *orchestrator.Keystore) string { return k.Name }).sortedBy(recordlist.Name),
 	textColumn("type", isAnyOf, func(k *orchestrator.Keystore) string { return string(k.Connection.Type) }, filterKeystoreTypes...),
 	textsColumn("group", equals, func(k *orchestrator.Keystore) []string { return k.Groups }),
 	textsColumn("groups[]", isAnyOf, func(k *orchestrator.Keystore) []string { return k.Groups }),
@@ -159,17 +160,19 @@ func (s *server) keystoreStatus(ctx context.Context, r route.Request, _ noFields
 	return &v4KeystoreStatus{toV4Time(fsm.TimeOf(time.Now())), health, cmp.Or(message, "the keystore answers")}, err
 }
 
-// keysInKeystore returns the keystore of a request, and the keys that have a copy in it.
-func (s *server) keysInKeystore(ctx context.Context, r route.Request) (*orchestrator.Keystore, []*orchestrator.Key, error) {
-	store, err := s.orchestrator.Keystore(ctx, r.Caller, r.PathValue("id"))
-	if err != nil {
-		return nil, nil, err
-	}
-	keys, err := s.orchestrator.Keys(ctx, r.Caller, kms.FormatID(store.Vault))
-	return store, slices.DeleteFunc(keys, func(k *orchestrator.Key) bool { return k.CopyIn(store.ID) == nil }), err
+// keysIn returns a page of the keys that have a copy in a keystore.
+func (s *server) keysIn(ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, q listing.Query[managedVersion]) (listing.Page[managedVersion], error) {
+	q.Filters = append(q.Filters, listing.Filter[managedVersion]{
+		Matches: func(k managedVersion) bool { return k.CopyIn(store.ID) != nil },
+		Subset:  &listing.Subset{By: recordlist.Keystore, Values: []recordlist.Value{recordlist.Value(store.ID)}},
+	})
+	return s.keyPage(ctx, caller, q, kms.FormatID(store.Vault))
 }
 
-func (s *server) listKeysInKeystore(ctx context.Context, r route.Request) ([]managedVersion, error) {
-	_, keys, err := s.keysInKeystore(ctx, r)
-	return mapSlice(keys, versionInUse), err
+func (s *server) listKeysInKeystore(ctx context.Context, r route.Request, q listing.Query[managedVersion]) (listing.Page[managedVersion], error) {
+	store, err := s.orchestrator.Keystore(ctx, r.Caller, r.PathValue("id"))
+	if err != nil {
+		return listing.Page[managedVersion]{}, err
+	}
+	return s.keysIn(ctx, r.Caller, store, q)
 }

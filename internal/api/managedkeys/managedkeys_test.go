@@ -52,8 +52,8 @@ func FuzzListQueries(f *testing.F) {
 			return
 		}
 		key := versionInUse(&orchestrator.Key{Bits: 256, InUse: 1})
-		if page, total := wanted.apply([]managedVersion{key, key, key}); len(page) != min(wanted.limit, max(total-wanted.offset, 0)) {
-			t.Errorf("the page has %d of %d keys", len(page), total)
+		if page := selectFrom([]managedVersion{key, key, key}, wanted); len(page.Rows) != min(wanted.Limit, max(page.Total-wanted.Offset, 0)) {
+			t.Errorf("the page has %d of %d keys", len(page.Rows), page.Total)
 		}
 	})
 }

@@ -1,12 +1,15 @@
 package managedkeys
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
+	"maps"
 	"slices"
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -78,11 +81,71 @@ func (s *server) listResourcesOfKey(ctx context.Context, r route.Request) ([]orc
 	return s.orchestrator.Resources(ctx, r.Caller, key)
 }
 
-func (s *server) listResourcesInKeystore(ctx context.Context, r route.Request) ([]orchestrator.Resource, error) {
-	store, keys, err := s.keysInKeystore(ctx, r)
-	if err != nil {
-		return nil, err
+type resourcePage = listing.Page[orchestrator.Resource]
+
+func (s *server) listResourcesInKeystore(ctx context.Context, r route.Request, q listing.Query[orchestrator.Resource]) (resourcePage, error) {
+	store, err := s.orchestrator.Keystore(ctx, r.Caller, r.PathValue("id"))
+	switch {
+	case err != nil || !store.Connection.IsInternal(): // other keystores are not asked
+		return resourcePage{HasTotal: true}, err
+	case q.Cursor != "":
+		return s.resourcesAtCursor(ctx, r.Caller, store, q)
 	}
-	all, err := s.orchestrator.Resources(ctx, r.Caller, keys...)
+	keys, err := s.keysIn(ctx, r.Caller, store, listing.Query[managedVersion]{Limit: listing.MaxReads + 1})
+	if err != nil {
+		return resourcePage{}, err
+	}
+	all, err := s.resourcesIn(ctx, r.Caller, store, keys.Rows...)
+	return selectFrom(all, q), err
+}
+
+// resourcesIn returns the resources that some keys have in a keystore.
+func (s *server) resourcesIn(ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, keys ...managedVersion) ([]orchestrator.Resource, error) {
+	all, err := s.orchestrator.Resources(ctx, caller, mapSlice(keys, func(k managedVersion) *orchestrator.Key { return k.Key })...)
 	return slices.DeleteFunc(all, func(found orchestrator.Resource) bool { return found.Copy.Keystore != store.ID }), err
+}
+
+// keysForResources is the most keys at whose resources one call with a cursor looks.
+const keysForResources = 200
+
+// resourcesAtCursor returns resources in the order of their keys' labels, and then of their ids.
+// Its cursors have a cursor for the keys, or the label and the id at which the page begins.
+func (s *server) resourcesAtCursor(
+	ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, q listing.Query[orchestrator.Resource],
+) (page resourcePage, _ error) {
+	if q.Compare != nil {
+		return page, listing.ErrOrder
+	}
+	at, err := listing.SplitCursor(q.Cursor, 3)
+	if err != nil {
+		return page, err
+	}
+	keyCursor, label, firstID := cmp.Or(at[0], listing.FromName(at[1])), at[1], at[2]
+	keys, err := s.keysIn(ctx, caller, store, listing.Query[managedVersion]{Order: listing.ByName, Limit: keysForResources, Cursor: keyCursor})
+	if err != nil {
+		return page, err
+	}
+	for _, k := range keys.Rows {
+		all, err := s.resourcesIn(ctx, caller, store, k)
+		if err != nil {
+			return page, err
+		}
+		byID := map[string]orchestrator.Resource{}
+		for _, r := range all {
+			if id := resourceID(r); k.Name != label || id >= firstID {
+				byID[id] = r
+			}
+		}
+		for _, id := range slices.Sorted(maps.Keys(byID)) {
+			if len(page.Rows) == q.Limit {
+				page.Next = listing.JoinCursor("", k.Name, id)
+				return page, nil
+			}
+			page.Rows = append(page.Rows, byID[id])
+		}
+	}
+	if keys.Next != "" {
+		page.Next = listing.JoinCursor(keys.Next, "", "")
+	}
+	return page, nil
 }

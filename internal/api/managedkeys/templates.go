@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strconv"
 
+	"tumbler/internal/format/recordlist"
+	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/keystore"
 	"tumbler/kms"
@@ -75,11 +77,11 @@ func toV4TemplateList(page v4Page, rows []*orchestrator.Template) *v4TemplateLis
 }
 
 var templateColumns = entryColumns(func(t *orchestrator.Template) *orchestrator.Entry { return &t.Entry },
-	textColumn("name", beginsWith, func(t *orchestrator.Template) string { return t.Name }),
+	textColumn("name", beginsWith, func(t *orchestrator.Template) string { return t.Name }).sortedBy(recordlist.Name).foundBy(withNamePrefix),
 	textColumn("naming_scheme", contains, func(t *orchestrator.Template) string { return t.NamingScheme }),
 	textColumn("state", isAnyOf, templateState, archived, unarchived),
 	textsColumn("type[]", isAnyOf, func(t *orchestrator.Template) []string { return t.Types }, filterTemplateTypes...),
-	textColumn("key.algorithm", isAnyOf, func(*orchestrator.Template) string { return orchestrator.Algorithm }, filterAlgorithms...),
+	constantColumn[*orchestrator.Template]("key.algorithm", orchestrator.Algorithm, filterAlgorithms...),
 	numberColumn("key.size", isAtNumber, func(t *orchestrator.Template) int { return t.Bits }),
 	textsColumn("keystores[].type", isAnyOf, func(t *orchestrator.Template) []string {
 		return mapSlice(t.Targets, func(target orchestrator.Target) string { return string(target.Type) })
@@ -87,16 +89,19 @@ var templateColumns = entryColumns(func(t *orchestrator.Template) *orchestrator.
 	textsColumn("keystores[].group", isAnyOf, func(t *orchestrator.Template) []string {
 		return mapSlice(t.Targets, func(target orchestrator.Target) string { return target.Group })
 	}),
-	textColumn("managing_systems", isAnyOf, func(*orchestrator.Template) string { return managingSystem }, filterSystems...),
+	constantColumn[*orchestrator.Template]("managing_systems", managingSystem, filterSystems...),
 	numberColumn("keys_count", sortOnly, func(t *orchestrator.Template) int { return t.Keys }),
 )
 
 // listTemplates leaves out shadow templates, unless the query names types.
-func (s *server) listTemplates(ctx context.Context, r route.Request) ([]*orchestrator.Template, error) {
-	all, err := s.orchestrator.Templates(ctx, r.Caller, wantedVaults(r)...)
-	return slices.DeleteFunc(all, func(t *orchestrator.Template) bool {
-		return slices.Contains(t.Types, orchestrator.TypeShadow) && !r.Query.Values.Has("type[]")
-	}), err
+func (s *server) listTemplates(ctx context.Context, r route.Request, q listing.Query[*orchestrator.Template]) (listing.Page[*orchestrator.Template], error) {
+	if !r.Query.Values.Has("type[]") {
+		q.Filters = append(q.Filters, listing.Filter[*orchestrator.Template]{
+			Matches: func(t *orchestrator.Template) bool { return !slices.Contains(t.Types, orchestrator.TypeShadow) },
+			Subset:  listing.Whole(recordlist.Exposed),
+		})
+	}
+	return s.orchestrator.TemplatePage(ctx, r.Caller, q, wantedVaults(r)...)
 }
 
 type v4TemplateChange struct {

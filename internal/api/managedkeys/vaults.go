@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -155,5 +156,5 @@ func toV4ApprovalList(page v4Page, rows []*orchestrator.Approval) *v4ApprovalLis
 
 var approvalColumns = []column[*orchestrator.Approval]{
 	textColumn("action", isAnyOf, func(a *orchestrator.Approval) string { return string(a.Request.Action) }),
-	timeColumn("created_at", func(a *orchestrator.Approval) fsm.Time { return a.Created.At }),
+	timeColumn("created_at", func(a *orchestrator.Approval) fsm.Time { return a.Created.At }).sortedBy(recordlist.Created),
 }

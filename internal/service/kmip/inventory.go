@@ -43,19 +43,23 @@ type ObjectQuery struct {
 	Page
 	States    []State // nil: all
 	Name      string  // "": any. It finds no destroyed object
-	WithTotal bool    // count all pages, which can take as long as reading all objects
+	WithTotal bool    // count all pages. Unless wantsWholeGroups is true, that reads all objects
 }
 
 // Objects returns a page of an adapter's objects: the newest first, and then the destroyed ones in
 // the order of their destruction.
 func (s Service) Objects(ctx context.Context, caller kms.Caller, adapterName string, q ObjectQuery) (out []Object, total int, err error) {
+	isCounted := q.WithTotal && q.Name == "" && q.wantsWholeGroups()
+	q.WithTotal = q.WithTotal && !isCounted
 	err = s.inAdapter(ctx, caller, kms.ActionListKMIPObjects, adapterName, func(c *kms.Call, a *adapter) error {
 		ids, err := selectObjects(ctx, c, a.ID, q)
+		if out, total = nil, len(ids); isCounted && err == nil {
+			total, err = q.countGroups(c.View(), a.ID)
+		}
 		if err != nil {
 			return err
 		}
 		found, err := loadPage(c, objectKind, ids, q.Page)
-		out, total = nil, len(ids)
 		for _, r := range found {
 			o, err := toObject(r)
 			if err != nil {
@@ -71,16 +75,14 @@ func (s Service) Objects(ctx context.Context, caller kms.Caller, adapterName str
 // selectObjects returns the ids of the objects up to the end of the page, or of all pages. It reads
 // records only if the index cannot tell their states apart.
 func selectObjects(ctx context.Context, c *kms.Call, adapter fsm.ID, q ObjectQuery) (ids []fsm.ID, err error) {
-	isWanted := func(state State) bool { return q.States == nil || slices.Contains(q.States, state) }
-	visitor := func(possible ...State) func(fsm.ID) (bool, error) {
-		wantsAll := !slices.ContainsFunc(possible, func(state State) bool { return !isWanted(state) })
-		wantsAny := slices.ContainsFunc(possible, isWanted)
+	visitor := func(possible []State) func(fsm.ID) (bool, error) {
+		wantsAll, wantsAny := q.wantsAll(possible), q.wantsAny(possible)
 		return func(id fsm.ID) (bool, error) {
 			if !wantsAny || !q.WithTotal && len(ids) >= q.Offset && !q.contains(len(ids)) {
 				return false, nil
 			}
 			if !wantsAll {
-				if state, err := peekState(c, id); err != nil || !isWanted(state) {
+				if state, err := peekState(c, id); err != nil || !q.wants(state) {
 					return true, cmp.Or(err, ctx.Err())
 				}
 			}
@@ -88,10 +90,9 @@ func selectObjects(ctx context.Context, c *kms.Call, adapter fsm.ID, q ObjectQue
 			return true, nil
 		}
 	}
-	live, destroyed := visitor(PreActive, Active, Deactivated, Compromised), visitor(Destroyed, DestroyedCompromised)
+	live, destroyed := visitor(liveStates), visitor(destroyedStates)
 	if q.Name != "" {
-		name := attributes{{name: nameName, value: ttlv.Structure(ttlv.AttributeValue, ttlv.Text(ttlv.NameValue, q.Name))}}
-		err = c.View().RecordsWithTerms(adapter, name.terms(), live)
+		err = c.View().RecordsWithTerms(adapter, []fsm.Term{termOfName(q.Name)}, live)
 		return ids, err
 	}
 	if err = eachLiveObject(c.View(), adapter, live); err == nil {

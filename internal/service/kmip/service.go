@@ -15,6 +15,7 @@
 package kmip
 
 import (
+	"cmp"
 	"errors"
 
 	"tumbler/fsm"
@@ -110,11 +111,10 @@ type Page struct {
 	Limit  int // 0: kms.DefaultPageSize
 }
 
+func (p Page) size() int { return cmp.Or(p.Limit, kms.DefaultPageSize) }
+
 func (p Page) contains(position int) bool {
-	if p.Limit == 0 {
-		p.Limit = kms.DefaultPageSize
-	}
-	return position >= p.Offset && position-p.Offset < p.Limit
+	return position >= p.Offset && position-p.Offset < p.size()
 }
 
 // loadPage returns the records with those of the ids that are on a page.
