@@ -65,30 +65,6 @@ func IdentityOf(conn net.Conn) string {
 	return ""
 }
 
-// maxOtherNames limits the bytes of the names that withOtherCAs adds, since TLS has little room.
-const maxOtherNames = 16 << 10
-
-// withOtherCAs returns a pool whose names tell clients which certificate to send, and one that
-// verifies the chains of the other CAs. Many clients send nothing if the names lack their issuer.
-func withOtherCAs(own *x509.CertPool, others []*x509.Certificate) (names, roots *x509.CertPool) {
-	if len(others) == 0 {
-		return own, nil
-	}
-	names, roots = own.Clone(), x509.NewCertPool()
-	size := 0
-	for _, c := range others {
-		roots.AddCert(c)
-		name := c.RawSubject
-		if !c.IsCA { // the client's own certificate
-			name = c.RawIssuer
-		}
-		if size += len(name); size <= maxOtherNames {
-			names.AddCert(&x509.Certificate{Raw: name, RawSubject: name})
-		}
-	}
-	return names, roots
-}
-
 // withClientVerification returns a copy of config that verifies client certificates with
 // certificate.VerifyChain, also when a client resumes a session. The verification acquires a
 // handshake slot again, since the connection usually released its first slot when the server
@@ -106,9 +82,11 @@ func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.C
 	if now == nil {
 		now = time.Now
 	}
-	var others *x509.CertPool
+	var others *otherCAs
 	if l.config.OtherClientCAs != nil {
-		own.ClientCAs, others = withOtherCAs(config.ClientCAs, l.config.OtherClientCAs())
+		if others = l.otherCAs.get(config.ClientCAs, l.config.OtherClientCAs()); others != nil {
+			own.ClientCAs = others.names
+		}
 	}
 	own.VerifyConnection = func(state tls.ConnectionState) error {
 		if len(state.PeerCertificates) > 0 {
@@ -119,7 +97,7 @@ func (l *Listener) withClientVerification(config *tls.Config, conn *Conn) *tls.C
 				return errTooManyHandshakes
 			}
 			err := certificate.VerifyChain(state.PeerCertificates, config.ClientCAs, x509.ExtKeyUsageClientAuth, now())
-			isOther := err != nil && others != nil && certificate.VerifyChain(state.PeerCertificates, others, x509.ExtKeyUsageClientAuth, now()) == nil
+			isOther := err != nil && others != nil && others.verify(state.PeerCertificates, now())
 			l.handshakeSlots.release()
 			if conn.chain = state.PeerCertificates; isOther {
 				return nil

@@ -17,22 +17,31 @@ const useResolution = 9 * time.Minute
 // useRecorder has the time at which this node has last seen each API key. It is safe for concurrent
 // use.
 type useRecorder struct {
-	times sync.Map // fsm.ID → *atomic.Int64 with an fsm.Time
+	times  sync.Map   // fsm.ID → *lastUse
+	saving sync.Mutex // held by unsaved
+}
+
+type lastUse struct {
+	atomic.Int64 // an fsm.Time
+
+	// These save unsaved from reading all API keys again and again.
+	stored fsm.Time
+	stamp  fsm.AccessStamp
 }
 
 func (u *useRecorder) note(apiKey fsm.ID, at time.Time) {
 	last, ok := u.times.Load(apiKey)
 	if !ok {
-		last, _ = u.times.LoadOrStore(apiKey, new(atomic.Int64))
+		last, _ = u.times.LoadOrStore(apiKey, new(lastUse))
 	}
-	if stored, now := last.(*atomic.Int64), int64(fsm.TimeOf(at)); now-stored.Load() >= int64(time.Second) {
+	if stored, now := last.(*lastUse), int64(fsm.TimeOf(at)); now-stored.Load() >= int64(time.Second) {
 		stored.Store(now)
 	}
 }
 
 func (u *useRecorder) last(apiKey fsm.ID) fsm.Time {
 	if last, ok := u.times.Load(apiKey); ok {
-		return fsm.Time(last.(*atomic.Int64).Load())
+		return fsm.Time(last.(*lastUse).Load())
 	}
 	return 0
 }
@@ -40,12 +49,23 @@ func (u *useRecorder) last(apiKey fsm.ID) fsm.Time {
 // unsaved returns the uses that are clearly later than the stored ones. It forgets deleted API
 // keys.
 func (u *useRecorder) unsaved(view *fsm.View) (uses []fsm.APIKeyUse) {
-	u.times.Range(func(key, _ any) bool {
-		id := key.(fsm.ID)
-		if _, err := view.APIKey(id); IsNotFound(err) {
-			u.times.Delete(id)
-		} else if state, err := view.APIKeyState(id); err == nil && u.last(id) >= state.LastUsed+fsm.Time(useResolution) {
-			uses = append(uses, fsm.APIKeyUse{APIKey: id, At: u.last(id)})
+	u.saving.Lock()
+	defer u.saving.Unlock()
+	u.times.Range(func(key, value any) bool {
+		id, use := key.(fsm.ID), value.(*lastUse)
+		if !view.HasSameAPIKey(use.stamp, id, "") {
+			if _, err := view.APIKey(id); IsNotFound(err) {
+				u.times.Delete(id)
+				return true
+			}
+			state, err := view.APIKeyState(id)
+			if err != nil {
+				return true
+			}
+			use.stored, use.stamp = state.LastUsed, view.AccessStamp()
+		}
+		if at := fsm.Time(use.Load()); at >= use.stored+fsm.Time(useResolution) {
+			uses = append(uses, fsm.APIKeyUse{APIKey: id, At: at})
 		}
 		return true
 	})

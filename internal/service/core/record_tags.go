@@ -18,9 +18,12 @@ import (
 // since its key is a system internal key. This package uses such a record only if the tag is
 // correct.
 
-// maxCachedRecords is the largest number of entries in Service.recordCache, and in
-// Service.keyCache. The first saves checking the same record with the crypto unit again. While the
-// state does not change, the second also saves encoding and hashing it.
+// maxAuthenticRecords is the largest number of entries in Service.recordCache, which saves checking
+// the same record with the crypto unit again. All API keys fit, in about 12 MiB.
+const maxAuthenticRecords = 1 << 16
+
+// maxCachedRecords is the largest number of entries in Service.keyCache. While the state does not
+// change, it also saves encoding and hashing a record.
 const maxCachedRecords = 8192
 
 // cachedKey is the authentic record of a key. Calls share it, so they must not change it.

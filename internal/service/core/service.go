@@ -65,7 +65,7 @@ type Service struct {
 	rates          sync.Map                 // name of a key ring → *tokenBucket
 	encryptions    encryptionCounter
 	uses           useRecorder
-	authorityCache atomic.Pointer[cachedAuthorities]
+	authorityCache workload.TrustCache
 	jwts           *workload.Verifier
 	bridge         Bridge // nil: no ciphertext of an old service opens
 }
@@ -105,7 +105,7 @@ func Init(s *Service, c Config, bridge Bridge) error {
 	if err != nil {
 		return err
 	}
-	records, err := lru.New[cacheKey, struct{}](maxCachedRecords)
+	records, err := lru.New[cacheKey, struct{}](maxAuthenticRecords)
 	if err != nil {
 		return err
 	}

@@ -285,8 +285,9 @@ func (c *call) authenticateToken() error {
 	if audience, _ := ParseID(known.Audience); audience != c.view.Cluster().Instance {
 		return errInvalidToken
 	}
-	index := c.view.VisibleIndex() // read it now, since the crypto unit's checks may replace the view
-	if known.index != index && known.Limit != 0 {
+	isSame := c.view.HasSameAPIKey(known.stamp, known.apiKey.ID, known.Workload.Rule)
+	stamp := c.view.AccessStamp() // read it now, since the crypto unit's checks may replace the view
+	if !isSame && known.Limit != 0 {
 		if err := c.readRenewal(&known); err != nil {
 			return err
 		}
@@ -297,7 +298,7 @@ func (c *call) authenticateToken() error {
 	}
 	c.person, c.workload, c.tokenID = known.Person, known.Workload, known.id
 	c.token, c.expires, c.tokenLimit = known.claims, end, time.Unix(known.lastSecond, 0)
-	if known.index == index {
+	if isSame {
 		c.apiKey = known.apiKey
 		return nil
 	}
@@ -322,16 +323,16 @@ func (c *call) authenticateToken() error {
 	if err := c.checkNotRevoked(known.claims); err != nil {
 		return err
 	}
-	known.apiKey, known.index = record, index
+	known.apiKey, known.stamp = record, stamp
 	c.service.tokenCache.Add(key, known)
 	return nil
 }
 
 // authenticateSecretAsToken is findSecret for a caller that sends its secret with every call. As
-// for a token, the result holds until the state changes.
+// for a token, the result holds until the API key changes.
 func (c *call) authenticateSecretAsToken() error {
-	key, index := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.CurrentEpoch()}, c.view.VisibleIndex()
-	if known, ok := c.service.tokenCache.Get(key); ok && known.index == index {
+	key, stamp := cacheKey{sha256.Sum256([]byte(c.caller.Token)), c.view.CurrentEpoch()}, c.view.AccessStamp()
+	if known, ok := c.service.tokenCache.Get(key); ok && c.view.HasSameAPIKey(known.stamp, known.apiKey.ID, "") {
 		c.apiKey = known.apiKey
 		return nil
 	}
@@ -340,7 +341,7 @@ func (c *call) authenticateSecretAsToken() error {
 		return ErrUnauthorized.WithDetail("there is no API key with this secret")
 	}
 	if err == nil {
-		c.service.tokenCache.Add(key, cachedToken{apiKey: c.apiKey, index: index})
+		c.service.tokenCache.Add(key, cachedToken{apiKey: c.apiKey, stamp: stamp})
 	}
 	return err
 }
@@ -369,19 +370,19 @@ func (c *call) verifyToken(key cacheKey, signed string) (known cachedToken, ok b
 	return known, true, nil
 }
 
-// maxCachedTokens is the largest number of tokens in Service.tokenCache.
-const maxCachedTokens = 8192
+// maxCachedTokens is the largest number of tokens in Service.tokenCache. Each takes about 1.5 KiB.
+const maxCachedTokens = 16384
 
 // cachedToken has the claims of an authentic token, and its API key. For the secret of an API key
 // it has only the last two fields.
 type cachedToken struct {
 	*claims
 	lastSecond int64            // when the token ends in spite of all renewals, in seconds since the Unix epoch
-	renewal    fsm.Renewal      // in the state at index
+	renewal    fsm.Renewal      // in the state of stamp
 	id         fsm.ID           // claims.ID
 	signed     string           // the token without its MAC. The key in the cache covers only the MAC
-	apiKey     fsm.APIKeyRecord // the API key's record in the state at index
-	index      uint64           // fsm.View.VisibleIndex of the state from which apiKey was read; 0: it was not read yet
+	apiKey     fsm.APIKeyRecord // the API key's record in the state of stamp
+	stamp fsm.AccessStamp // of the view from which apiKey was read; zero: it was not read yet
 }
 
 // end returns when the token ends, unless it is renewed.

@@ -126,40 +126,32 @@ func (c *call) verifyWorkload(w Workload, rule *fsm.SignInRule) (subject string,
 // onlyRuleFor returns the name of the rule that accepts a certificate. It does not choose among
 // several: another team could otherwise lead a workload into its own key ring.
 func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
-	issuers, err := c.view.Issuers()
-	accepted := map[string]*workload.Client{} // by the name of the issuer
-	for _, r := range issuers {
-		if client, err := workload.VerifyCertificate(chain, r.Issuer, c.now(), c.view.IsRevoked); err == nil {
-			accepted[r.Name] = client
-		}
-	}
-	var rules []fsm.SignInRecord
-	if err == nil && len(accepted) > 0 { // strangers must not make a node read all rules
-		rules, err = c.view.SignInRules()
-	}
-	rules = slices.DeleteFunc(rules, func(r fsm.SignInRecord) bool {
-		client, ok := accepted[r.Rule.Issuer]
-		if !ok {
-			return true
-		}
-		_, mismatch := client.Match(r.Rule)
-		return mismatch != nil
-	})
-	switch {
-	case err != nil:
+	trust, err := c.service.authorityCache.Get(c.view)
+	if err != nil {
 		return "", err
-	case len(rules) == 0:
-		return "", ErrSignInRefused.WithDetail("no sign-in rule accepts the client certificate")
-	case len(rules) > 1:
-		return "", ErrSignInRefused.WithDetail("%d sign-in rules accept the client certificate: name one", len(rules))
 	}
-	return rules[0].Name, nil
-}
-
-// cachedAuthorities saves a flood of handshakes from reading the issuers each time.
-type cachedAuthorities struct {
-	all   []*x509.Certificate
-	index uint64 // fsm.View.VisibleIndex of the state that had them
+	for _, issuer := range trust.Candidates(chain) {
+		client, refused := workload.VerifyCertificate(chain, issuer.Issuer, c.now(), c.view.IsRevoked)
+		if refused != nil {
+			continue
+		}
+		err := c.view.RulesOfIssuer(issuer.Name, client.Subjects(), func(r fsm.SignInRecord) (bool, error) {
+			if _, mismatch := client.Match(r.Rule); mismatch == nil {
+				if name != "" {
+					return false, ErrSignInRefused.WithDetail("several sign-in rules accept the client certificate: name one")
+				}
+				name = r.Name
+			}
+			return true, nil
+		})
+		if err != nil {
+			return "", err
+		}
+	}
+	if name == "" {
+		return "", ErrSignInRefused.WithDetail("no sign-in rule accepts the client certificate")
+	}
+	return name, nil
 }
 
 // WorkloadAuthorities returns the certificates of all issuers of client certificates, as far as
@@ -171,15 +163,9 @@ func (s *Service) WorkloadAuthorities() (all []*x509.Certificate) {
 		return nil
 	}
 	defer view.Close()
-	if known := s.authorityCache.Load(); known != nil && known.index == view.VisibleIndex() {
-		return known.all
+	trust, err := s.authorityCache.Get(view)
+	if err != nil { // the handshake fails
+		return nil
 	}
-	defer func() { s.authorityCache.Store(&cachedAuthorities{all, view.VisibleIndex()}) }()
-	issuers, _ := view.Issuers() // without them the handshake fails
-	for _, r := range issuers {
-		if r.Issuer.ClientCA != "" {
-			all = append(all, workload.Authorities(r.Issuer)...)
-		}
-	}
-	return all
+	return trust.All
 }

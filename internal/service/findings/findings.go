@@ -15,7 +15,7 @@ import (
 	"tumbler/kms"
 )
 
-// maxNamedKeys is how many keys get a warning of their own.
+// maxNamedKeys is how many keys, and how many issuers, get a text of their own.
 const maxNamedKeys = 10
 
 // Findings are texts for the status.
@@ -28,6 +28,9 @@ type Findings struct {
 type Finder struct {
 	level    uint32   // of the cluster when the Finder has visited all keys; 0: it has not
 	suspects []fsm.ID // the keys with derived ids that callers have made
+
+	ofIssuers Findings
+	stamp fsm.AccessStamp // of the view that gave ofIssuers
 }
 
 // Find returns what an up-to-date view has. It visits all keys only once for each feature level:
@@ -36,7 +39,15 @@ func (f *Finder) Find(ctx context.Context, v *fsm.View) (out Findings, err error
 	if err := f.findSuspects(ctx, v); err != nil {
 		return out, err
 	}
-	err = errors.Join(out.addForeignKeys(v, f.suspects), out.addIssuers(v))
+	if !v.HasSameIssuers(f.stamp) {
+		var found Findings
+		if err := found.addIssuers(v); err != nil {
+			return out, err
+		}
+		f.ofIssuers, f.stamp = found, v.AccessStamp()
+	}
+	out = f.ofIssuers
+	err = out.addForeignKeys(v, f.suspects)
 	return out, err
 }
 
@@ -93,6 +104,9 @@ func (out *Findings) addIssuers(v *fsm.View) error {
 				"run `tumbler kms issuer add %[1]s --replace --client-ca FILE` with `--kind ca` or `--kind pinned`. "+
 				"See \"Client certificates\" in docs/use/workloads.md", r.Name))
 		}
+	}
+	if more := len(out.Advisories) - maxNamedKeys; more > 0 {
+		out.Advisories = append(out.Advisories[:maxNamedKeys], fmt.Sprintf("more issuers (%d) need a kind: see `tumbler kms issuer list`", more))
 	}
 	return err
 }

@@ -92,6 +92,30 @@ func (c *Client) Match(rule *fsm.SignInRule) (subject string, err error) {
 	return subject, nil
 }
 
+// maxSubjects limits the result of Subjects.
+const maxSubjects = 1000
+
+// Subjects returns all subjects that a rule can have if Match accepts it, or nil if the certificate
+// has too many names for that.
+func (c *Client) Subjects() (all []string) {
+	names := slices.Concat([]string{commonName + c.leaf.Subject.CommonName}, uris(c.leaf), c.leaf.EmailAddresses)
+	for _, name := range c.leaf.DNSNames {
+		names = append(names, name, strings.ToLower(name))
+	}
+	for _, name := range names {
+		for i := range min(len(name), maxValue) {
+			if name[i] == ':' || name[i] == '/' { // see checkPattern
+				all = append(all, name[:i+1]+"*")
+			}
+		}
+		if all = append(all, name); len(all) > maxSubjects {
+			return nil
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
 // nameFor returns the name in a certificate that fits the subject of a rule, or "". The form of the
 // subject decides which kind of name counts, since a CA has separate constraints for each kind (RFC
 // 5280, section 4.2.1.10).

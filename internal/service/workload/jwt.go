@@ -28,7 +28,7 @@ const (
 	awayFor      = 30 * time.Second // how long an issuer counts as away after a fetch has failed
 	clockLeeway  = time.Minute      // how far the issuer's clock may be ahead
 
-	maxIssuers = 64 // whose keys are cached
+	maxIssuers = 1024 // whose keys are cached: more than an instance can have
 )
 
 // algorithms lacks "none", and those with a shared secret: a public key would serve as one.
@@ -72,10 +72,7 @@ func (v *Verifier) Verify(ctx context.Context, token string, issuer *fsm.Issuer,
 	if err != nil {
 		return nil, errors.New("the token is not a JWT with a signature of RSA, ECDSA or Ed25519")
 	}
-	set := &keySet{issuer: *issuer}
-	if earlier, found, _ := v.sets.PeekOrAdd(*issuer, set); found {
-		set = earlier
-	}
+	set := v.keySetOf(issuer)
 	keys, _ := set.get(ctx, now, refreshAfter)
 	payload := verifyWith(keys, signed)
 	if payload == nil { // the issuer may have a new key
@@ -91,6 +88,17 @@ func (v *Verifier) Verify(ctx context.Context, token string, issuer *fsm.Issuer,
 		return nil, errors.New("no key of the rule's issuer has signed the token")
 	}
 	return checkClaims(payload, issuer.URL, now)
+}
+
+func (v *Verifier) keySetOf(issuer *fsm.Issuer) *keySet {
+	if set, found := v.sets.Get(*issuer); found { // unlike PeekOrAdd, it keeps the set in the cache
+		return set
+	}
+	set := &keySet{issuer: *issuer}
+	if earlier, found, _ := v.sets.PeekOrAdd(*issuer, set); found {
+		return earlier
+	}
+	return set
 }
 
 // verifyWith returns the payload, or nil if none of the keys has signed it.
