@@ -11,7 +11,7 @@ import (
 // not renewed by setting it again.
 func (c *call) stampOfPIN(t *token, user ck.User, text []byte) (fsm.ID, error) {
 	present := t.Content.PINs[user]
-	lockout, err := c.View().Lockout()
+	lockout, err := c.View().StoredLockout()
 	if err != nil || lockout.Index == 0 || !present.status().IsSet {
 		return lockout.Stamp, err
 	}

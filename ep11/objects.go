@@ -294,7 +294,7 @@ func (s session) newObject(n NewObject, body objectBody, ticket []byte, change *
 	if ck.IsReference(n.Blob) {
 		return nil, ck.CKR_ARGUMENTS_BAD.With("the blob of a new object cannot be a reference")
 	}
-	lockout, err := s.View().Lockout()
+	lockout, err := s.View().StoredLockout()
 	if err != nil {
 		return nil, err
 	}

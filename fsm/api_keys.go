@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -30,7 +31,7 @@ func (c *CreateAPIKey) apply(t *tx) error {
 	if err != nil {
 		return err
 	}
-	t.advanceLockout(func(l *Lockout) {
+	t.advanceLockout(func(l *lockoutChange) {
 		l.inherit(c.APIKey)
 		l.forget(replaced)
 	})
@@ -49,7 +50,7 @@ func (t *tx) addAPIKey(k APIKeyRecord) error {
 	} else if found {
 		return ErrAPIKeyExists
 	}
-	t.put(dbKey(prefixAPIKey, k.ID[:]), k)
+	t.putAccess(AccessItem{APIKey: k}, k)
 	return nil
 }
 
@@ -61,7 +62,7 @@ func (t *tx) replaceAPIKey(c *CreateAPIKey) (removed ID, err error) {
 	if c.APIKey.Created.Request == 0 {
 		return ID{}, nil
 	}
-	all, err := getRecords[APIKeyRecord](t.from, dbKey(prefixAPIKey))
+	all, err := apiKeysOfRequest(t.from, t.control, c.APIKey.Created.Request)
 	if err != nil {
 		return ID{}, err
 	}
@@ -82,14 +83,14 @@ func (t *tx) replaceAPIKey(c *CreateAPIKey) (removed ID, err error) {
 
 // removeAPIKey removes an API key with its sign-in rules, and what the state knows of its tokens.
 func (t *tx) removeAPIKey(id ID) error {
-	t.remove(dbKey(prefixAPIKey, id[:]))
+	t.removeAccess(indexOfAPIKeys, dbKey(prefixAPIKey, id[:]))
 	if t.control.cluster.FeatureLevel < AccessLevel {
 		return nil
 	}
 	t.remove(dbKey(prefixAPIKeyState, id[:]))
-	rules, err := t.rulesWhere(func(rule *SignInRule) bool { return rule.APIKey == id })
+	rules, err := t.listedRules(AccessRules.list(groupAPIKey, string(id[:])), math.MaxInt, func(rule *SignInRule) bool { return rule.APIKey == id })
 	for _, r := range rules {
-		t.remove(signInKey(r.ID()))
+		t.removeAccess(indexOfSignIns, signInKey(r.ID()))
 	}
 	return cmp.Or(err, t.forgetTokens(id))
 }
@@ -108,7 +109,7 @@ func (c *DeleteAPIKey) apply(t *tx) error {
 	} else if !found {
 		return ErrAPIKeyNotFound
 	}
-	t.advanceLockout(func(l *Lockout) { l.forget(c.ID) })
+	t.advanceLockout(func(l *lockoutChange) { l.forget(c.ID) })
 	return cmp.Or(t.removeAPIKey(c.ID), t.checkCaller(c.By))
 }
 

@@ -106,8 +106,9 @@ func (c *NoteBearerToken) apply(t *tx) error {
 		switch {
 		case k.ID == token.ID:
 			token.Revoked, token.Expires = token.Revoked || k.Revoked, max(token.Expires, k.Expires)
+			t.removeAccess(indexOfSessions, knownTokenKey(k.APIKey, k.ID))
 		case k.Expires < token.At-Time(expiredTokenMargin):
-			t.remove(knownTokenKey(k.APIKey, k.ID))
+			t.removeAccess(indexOfSessions, knownTokenKey(k.APIKey, k.ID))
 		default:
 			others = append(others, k)
 		}
@@ -115,11 +116,12 @@ func (c *NoteBearerToken) apply(t *tx) error {
 	var oldest KnownToken
 	if len(others) >= MaxKnownTokens {
 		oldest = slices.MinFunc(others, func(a, b KnownToken) int { return cmp.Compare(a.Index, b.Index) })
-		t.remove(knownTokenKey(oldest.APIKey, oldest.ID))
+		t.removeAccess(indexOfSessions, knownTokenKey(oldest.APIKey, oldest.ID))
 	}
 	token.Index = t.index
-	t.put(knownTokenKey(token.APIKey, token.ID), token)
-	return cmp.Or(
+	apiKey, err := apiKeyOrID(t.from, token.APIKey)
+	t.putAccess(AccessItem{APIKey: apiKey, Session: token}, token)
+	return cmp.Or(err,
 		t.changeAPIKeyState(token.APIKey, func(s *APIKeyState) { s.RevokedBefore = max(s.RevokedBefore, oldest.Index) }),
 		t.checkCaller(c.By))
 }
@@ -140,7 +142,11 @@ func (c *RevokeBearerTokens) apply(t *tx) error {
 
 func (t *tx) forgetTokens(apiKey ID) error {
 	remove := func(key, _ []byte) (bool, error) {
-		t.remove(slices.Clone(key))
+		if key[0] == prefixKnownToken {
+			t.removeAccess(indexOfSessions, slices.Clone(key))
+		} else {
+			t.remove(slices.Clone(key))
+		}
 		return true, nil
 	}
 	return cmp.Or(

@@ -81,7 +81,7 @@ func (c *Bootstrap) apply(t *tx) error {
 		if err := c.APIKey.validate(); err != nil {
 			return err
 		}
-		t.put(dbKey(prefixAPIKey, c.APIKey.ID[:]), c.APIKey)
+		t.putAccess(AccessItem{APIKey: *c.APIKey}, c.APIKey)
 	}
 	for _, token := range c.Tokens {
 		if err := (&CreateToken{Token: token}).apply(t); err != nil {

@@ -68,7 +68,7 @@ func (c *Import) importCluster(t *tx) error {
 		if err := k.validate(); err != nil {
 			return err
 		}
-		t.put(dbKey(prefixAPIKey, k.ID[:]), k)
+		t.putAccess(AccessItem{APIKey: k}, k)
 	}
 	t.notifyWatchers()
 	return nil

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"errors"
+	"math"
 	"slices"
 
 	"tumbler/cryptounit/order"
@@ -18,6 +19,9 @@ type Lockout struct {
 	JoinTokens []ID `cbor:"2,keyasint,omitempty"` // those from before the cutover
 	// Issuers has the names of the issuers whose keys the intruder may have chosen.
 	Issuers []string `cbor:"7,keyasint,omitempty"`
+	// Marked counts further such API keys. Each has a mark of its own in the store, so that a
+	// command need not rewrite a long list. It needs IndexLevel.
+	Marked uint64 `cbor:"8,keyasint,omitzero"`
 
 	// Index is that of the first log entry after which APIKeys and Issuers were empty, and
 	// Tumbler's own keys were replaced. Until then it is zero, and so are the fields below.
@@ -31,6 +35,21 @@ type Lockout struct {
 
 var keyLockout = dbKey(prefixLockout)
 
+func stolenKey(apiKey ID) []byte { return dbKey(prefixLockout, apiKey[:]) }
+
+// maxUnmarked is the length of the longest Lockout.APIKeys that IndexLevel stores. It is part of
+// the effect of commands, so it must never change.
+const maxUnmarked = 64
+
+// markedAPIKeys returns the API keys that Lockout.Marked counts.
+func markedAPIKeys(from reader) (ids []ID, err error) {
+	err = scanRange(from, stolenKey(ID{}), prefixEnd(keyLockout), func(key, _ []byte) (bool, error) {
+		ids = append(ids, idAtEnd(key))
+		return true, nil
+	})
+	return ids, err
+}
+
 // Exposes reports whether a version of a key is older than the lockout.
 func (l Lockout) Exposes(v KeyVersion) bool { return l.Index == 0 || v.BlobNumber < l.FirstBlob }
 
@@ -42,8 +61,19 @@ func (l Lockout) AwaitsBackup(index uint64) bool {
 	return l.Index != 0 && index >= l.Index && !l.BackedUp
 }
 
-// Lockout returns the record of the lockout. It is zero if there was no break-in.
+// Lockout returns the record of the lockout. It is zero if there was no break-in. APIKeys also
+// has the marked API keys, and Marked is 0.
 func (v *View) Lockout() (l Lockout, err error) {
+	if l, err = v.StoredLockout(); err != nil || l.Marked == 0 {
+		return l, err
+	}
+	marked, err := markedAPIKeys(v.snap.get())
+	l.APIKeys, l.Marked = append(marked, l.APIKeys...), 0
+	return l, err
+}
+
+// StoredLockout is like Lockout, but only counts the marked API keys.
+func (v *View) StoredLockout() (l Lockout, err error) {
 	if v.control.retirement.BreakIn.Index != 0 {
 		err = getRecord(v.snap.get(), keyLockout, &l)
 	}
@@ -78,63 +108,109 @@ func (t *tx) startLockout() {
 	for _, r := range issuers {
 		l.Issuers = append(l.Issuers, r.Name)
 	}
-	t.put(keyLockout, l)
+	earlier, err := markedAPIKeys(t.from)
+	t.err = errors.Join(t.err, err)
+	for _, id := range earlier {
+		t.remove(stolenKey(id))
+	}
+	t.putLockout(l)
 	t.mutableCluster().BackupNeeded = t.index // older backups need the master key that is destroyed
+}
+
+// putLockout stores the record. At IndexLevel it turns a long list of API keys into marks.
+func (t *tx) putLockout(l Lockout) {
+	if len(l.APIKeys) > maxUnmarked && t.control.cluster.FeatureLevel >= IndexLevel {
+		for _, id := range l.APIKeys {
+			t.putBytes(stolenKey(id), []byte{})
+		}
+		l.APIKeys, l.Marked = nil, l.Marked+uint64(len(l.APIKeys))
+	}
+	t.put(keyLockout, l)
+}
+
+// lockoutChange is the lockout while a command changes it.
+type lockoutChange struct {
+	Lockout
+	t *tx
 }
 
 // advanceLockout calls change if a lockout is in progress, and then completes the lockout if it
 // can. A command may call it only once, since it reads the state before the command.
-func (t *tx) advanceLockout(change func(*Lockout)) {
+func (t *tx) advanceLockout(change func(*lockoutChange)) {
 	if t.control.retirement.BreakIn.Index == 0 {
 		return
 	}
-	var l Lockout
-	if t.err = errors.Join(t.err, getRecord(t.from, keyLockout, &l)); l.Index != 0 {
+	l := lockoutChange{t: t}
+	if t.err = errors.Join(t.err, getRecord(t.from, keyLockout, &l.Lockout)); l.Index != 0 {
 		return
 	}
 	change(&l)
-	if len(l.APIKeys) == 0 && len(l.Issuers) == 0 && !t.control.retirement.Replacing() {
+	if l.Marked == 0 && len(l.APIKeys) == 0 && len(l.Issuers) == 0 && !t.control.retirement.Replacing() {
 		cluster := t.mutableCluster()
 		l.Index, l.FirstBlob, l.Stamp = t.index, cluster.NextBlob, cluster.Pattern.Short()
 		cluster.BackupNeeded = t.index // a restore of an earlier backup brings stolen API keys back
 	}
-	t.put(keyLockout, l)
+	t.putLockout(l.Lockout)
+}
+
+func (l *lockoutChange) isMarked(apiKey ID) bool {
+	if l.Marked == 0 {
+		return false
+	}
+	found, err := l.t.exists(stolenKey(apiKey))
+	l.t.err = errors.Join(l.t.err, err)
+	return found
 }
 
 // inherit counts a new API key as stolen, unless an API key has created it that is not stolen.
-func (l *Lockout) inherit(k APIKeyRecord) {
+func (l *lockoutChange) inherit(k APIKeyRecord) {
 	if l.mayBeIntruder(k.Created.By) {
 		l.APIKeys = append(l.APIKeys, k.ID)
 	}
 }
 
-func (l *Lockout) mayBeIntruder(by string) bool {
+func (l *lockoutChange) mayBeIntruder(by string) bool {
 	creator, err := order.ParseID(by)
-	return err != nil || slices.Contains(l.APIKeys, creator)
+	return err != nil || slices.Contains(l.APIKeys, creator) || l.isMarked(creator)
 }
 
-// inheritSignIn notes what a new rule or issuer may open to the intruder. rules has the rule
-// itself, or those that name the issuer.
-func (l *Lockout) inheritSignIn(r SignInRecord, rules []SignInRecord) {
+// inheritSignIn notes what a new rule or issuer may open to the intruder.
+func (l *lockoutChange) inheritSignIn(r SignInRecord) {
 	isSuspect := l.mayBeIntruder(r.Created.By)
-	if r.Issuer != nil {
-		if l.forgetIssuer(r.Name); isSuspect {
-			l.Issuers = append(l.Issuers, r.Name)
+	if r.Rule != nil {
+		if isSuspect || slices.Contains(l.Issuers, r.Rule.Issuer) {
+			l.inheritRules(r)
 		}
+	} else if l.forgetIssuer(r.Name); isSuspect {
+		rules, err := l.t.rulesOfIssuer(r.Name, math.MaxInt)
+		l.Issuers, l.t.err = append(l.Issuers, r.Name), errors.Join(l.t.err, err)
+		l.inheritRules(rules...)
 	}
-	for _, rule := range rules {
-		if (isSuspect || slices.Contains(l.Issuers, rule.Rule.Issuer)) && !slices.Contains(l.APIKeys, rule.Rule.APIKey) {
-			l.APIKeys = append(l.APIKeys, rule.Rule.APIKey)
+}
+
+// inheritRules counts the API keys of some rules as stolen.
+func (l *lockoutChange) inheritRules(rules ...SignInRecord) {
+	listed := map[ID]bool{}
+	for _, id := range l.APIKeys {
+		listed[id] = true
+	}
+	for _, r := range rules {
+		if id := r.Rule.APIKey; !listed[id] && !l.isMarked(id) {
+			l.APIKeys, listed[id] = append(l.APIKeys, id), true
 		}
 	}
 }
 
-func (l *Lockout) forgetIssuer(name string) {
+func (l *lockoutChange) forgetIssuer(name string) {
 	l.Issuers = slices.DeleteFunc(l.Issuers, func(other string) bool { return other == name })
 }
 
-func (l *Lockout) forget(apiKey ID) {
+func (l *lockoutChange) forget(apiKey ID) {
 	l.APIKeys = slices.DeleteFunc(l.APIKeys, func(id ID) bool { return id == apiKey })
+	if l.isMarked(apiKey) {
+		l.t.remove(stolenKey(apiKey))
+		l.Marked--
+	}
 }
 
 // NoteBackup records that a node has made and verified a backup. It changes nothing unless the

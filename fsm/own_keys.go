@@ -261,7 +261,7 @@ func (c *FinishReplacement) apply(t *tx) error {
 	}
 	r.Replaced = t.index
 	t.setRetirement(r)
-	t.advanceLockout(func(*Lockout) { t.mutableCluster().BackupNeeded = t.index })
+	t.advanceLockout(func(*lockoutChange) { t.mutableCluster().BackupNeeded = t.index })
 	return nil
 }
 

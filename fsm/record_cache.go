@@ -23,7 +23,7 @@ type recordCache struct {
 	seed          maphash.Seed
 	slots         [recordSlots]cacheSlot
 	prefixChanged [256]atomic.Uint64 // the index of the last command that changed a range of keys, by their first byte
-	access *accessChanges
+	access        *accessChanges
 }
 
 type cacheSlot struct {
@@ -37,7 +37,9 @@ type cachedRecord struct {
 	index uint64 // of the view from which it was read
 }
 
-func newRecordCache() *recordCache { return &recordCache{seed: maphash.MakeSeed(), access: new(accessChanges)} }
+func newRecordCache() *recordCache {
+	return &recordCache{seed: maphash.MakeSeed(), access: new(accessChanges)}
+}
 
 func (c *recordCache) slot(key []byte) *cacheSlot {
 	return &c.slots[maphash.Bytes(c.seed, key)%recordSlots]
@@ -45,14 +47,14 @@ func (c *recordCache) slot(key []byte) *cacheSlot {
 
 // noteChange notes that the command at index changes key.
 func (c *recordCache) noteChange(key []byte, index uint64) {
-c.slot(key).changed.Store(index)
-c.access.note(key, index)
+	c.slot(key).changed.Store(index)
+	c.access.note(key, index)
 }
 
 // noteRangeChange notes that the command at index may change every key that begins with prefix.
 func (c *recordCache) noteRangeChange(prefix byte, index uint64) {
 	c.prefixChanged[prefix].Store(index)
-c.access.note([]byte{prefix}, index)
+	c.access.note([]byte{prefix}, index)
 }
 
 // getCached returns the value of a key in a view, or ErrNotFound. Unless the cache has the value,

@@ -45,6 +45,9 @@ const (
 	prefixAPIKeyState byte = 'E' // id of an API key → APIKeyState
 	prefixRenewal     byte = 'F' // id of an API key, RenewBearerToken.Limit, id of a bearer token → Renewal
 
+	prefixAccessList  byte = '6' // AccessKind.list, position → key of a record, see AccessItem.entries
+	prefixAccessCount byte = '7' // AccessKind.list → counter
+
 	prefixEncryptions byte = 'U' // key id, number of a version → EncryptionCount
 
 	prefixBridge    byte = 'H' // id of an old service's instance → Bridge
@@ -70,7 +73,7 @@ const (
 	prefixNewTag     byte = 'T' // key of a record that was stored while Retag is at work → nothing
 	prefixCleanup    byte = 'S' // nothing → Cleanup
 	prefixStanding   byte = 'O' // nothing → StandingOrder
-	prefixLockout    byte = 'X' // nothing → Lockout
+	prefixLockout    byte = 'X' // nothing → Lockout; id of an API key → nothing, see Lockout.Marked
 
 	prefixLoss      byte = 'G' // nothing → Loss
 	prefixLastTaken byte = 'Y' // nothing → IntakePosition

@@ -438,6 +438,12 @@ func (m *filler) removeUnusableAccess() {
 	lacksAPIKey := func(id ID) bool { return !m.has(dbKey(prefixAPIKey, id[:])) }
 	lacksIssuer := func(name string) bool { return !m.has(signInKey(signInID(issuerMark, name))) }
 	if l := (Lockout{}); m.get(keyLockout, &l) { // nobody could delete them, so the lockout would never end
+		if l.Marked > 0 { // the next command marks them again
+			marked, err := markedAPIKeys(m.db)
+			m.found(err)
+			m.clear(prefixLockout)
+			l.APIKeys, l.Marked = append(marked, l.APIKeys...), 0
+		}
 		l.APIKeys, l.Issuers = slices.DeleteFunc(l.APIKeys, lacksAPIKey), slices.DeleteFunc(l.Issuers, lacksIssuer)
 		m.put(keyLockout, l)
 	}

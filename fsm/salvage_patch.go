@@ -228,9 +228,13 @@ func (r *Salvaged) Finish(older *View) ([]salvage.Finding, error) {
 // patchLockout starts a lost lockout again. Without its record, the next new API key would stop all
 // nodes.
 func (m *mender) patchLockout() {
-	if r := (Retirement{}); !m.get(keyRetirement, &r) || r.BreakIn.Index == 0 || m.has(keyLockout) {
+	if r := (Retirement{}); !m.get(keyRetirement, &r) || r.BreakIn.Index == 0 {
 		return
 	}
+	if m.has(keyLockout) && !m.mayLackStolenKeys() {
+		return
+	}
+	m.clear(prefixLockout)
 	var l Lockout
 	eachRecord(m, m.db, prefixAPIKey, func(_ []byte, k *APIKeyRecord) { l.APIKeys = append(l.APIKeys, k.ID) })
 	eachRecord(m, m.db, prefixSignIn, func(_ []byte, r *SignInRecord) {
@@ -239,6 +243,17 @@ func (m *mender) patchLockout() {
 		}
 	})
 	m.put(keyLockout, l)
+}
+
+// mayLackStolenKeys reports whether damage may have cost marks of a lockout in progress, or entries
+// that the log needs to find stolen API keys.
+func (m *mender) mayLackStolenKeys() bool {
+	var l Lockout
+	if !m.get(keyLockout, &l) || l.Index != 0 || m.cluster.FeatureLevel < IndexLevel {
+		return false
+	}
+	marked, err := markedAPIKeys(m.db)
+	return m.found(err) && uint64(len(marked)) != l.Marked || l.Marked > 0 && m.hasHoleIn(prefixLockout) || m.hasHoleIn(prefixAccessList)
 }
 
 // needsIndex makes the restore disable a key whose record may be an older copy, unless the index

@@ -115,6 +115,11 @@ func (t *tx) rulesWhere(matches func(*SignInRule) bool) (found []SignInRecord, e
 	return found, err
 }
 
+// rulesOfIssuer calls listedRules.
+func (t *tx) rulesOfIssuer(name string, limit int) ([]SignInRecord, error) {
+	return t.listedRules(AccessRules.list(groupIssuer, name), limit, func(rule *SignInRule) bool { return rule.Issuer == name })
+}
+
 // checkSerial returns the record with this id, or ErrSignInChanged unless it has this serial. A
 // zero serial means that there must be no such record.
 func (t *tx) checkSerial(id, serial ID) (r SignInRecord, err error) {
@@ -148,17 +153,21 @@ func (c *PutSignIn) apply(t *tx) error {
 	if _, err := t.checkSerial(r.ID(), c.Replaces); err != nil {
 		return err
 	}
-	rules, err := []SignInRecord{r}, error(nil)
+	item := AccessItem{SignIn: r}
 	if r.Rule != nil {
-		err = t.checkRule(r.Rule)
-	} else {
-		rules, err = t.rulesWhere(func(rule *SignInRule) bool { return rule.Issuer == r.Name })
+		err := t.checkRule(r.Rule)
+		if err == nil {
+			item.APIKey, err = apiKeyOrID(t.from, r.Rule.APIKey)
+		}
+		if err != nil {
+			return err
+		}
 	}
-	if err != nil {
-		return err
+	if c.Replaces != (ID{}) {
+		t.removeAccess(indexOfSignIns, signInKey(r.ID()))
 	}
-	t.put(signInKey(r.ID()), r)
-	t.advanceLockout(func(l *Lockout) { l.inheritSignIn(r, rules) })
+	t.putAccess(item, r)
+	t.advanceLockout(func(l *lockoutChange) { l.inheritSignIn(r) })
 	return t.checkCaller(r.Created.By)
 }
 
@@ -189,13 +198,13 @@ func (c *DeleteSignIn) apply(t *tx) error {
 		return err
 	}
 	if r.Issuer != nil {
-		if rules, err := t.rulesWhere(func(rule *SignInRule) bool { return rule.Issuer == r.Name }); err != nil {
+		if rules, err := t.rulesOfIssuer(r.Name, 1); err != nil {
 			return err
 		} else if len(rules) > 0 {
 			return ErrIssuerInUse.with("rule %s", rules[0].Name)
 		}
-		t.advanceLockout(func(l *Lockout) { l.forgetIssuer(r.Name) })
+		t.advanceLockout(func(l *lockoutChange) { l.forgetIssuer(r.Name) })
 	}
-	t.remove(signInKey(c.ID))
+	t.removeAccess(indexOfSignIns, signInKey(c.ID))
 	return t.checkCaller(c.By)
 }

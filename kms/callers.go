@@ -10,9 +10,9 @@ import (
 const (
 	// MaxGrants is the largest number of roles of an API key.
 	MaxGrants = core.MaxGrants
-	// MaxAPIKeys is the largest number of API keys that programs can make in an instance, since
-	// some calls read all of them. An order of the administrators can make more. Sign-in rules have
-	// the same limit.
+	// MaxAPIKeys is the largest number of API keys that programs can make in an instance without
+	// their index (fsm.View.HasAccessIndex). With it the limit is 50,000. An order of the
+	// administrators can make more. Sign-in rules have the same limits.
 	MaxAPIKeys = core.MaxAPIKeys
 )
 

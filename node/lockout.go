@@ -25,7 +25,7 @@ func (m *backupMaker) awaitsBackup(ctx context.Context, index uint64) bool {
 		return false
 	}
 	defer view.Close()
-	lockout, err := view.Lockout()
+	lockout, err := view.StoredLockout()
 	return err == nil && lockout.AwaitsBackup(index) && exposure.AllRenewed(ctx, view, fsm.TimeOf(m.clock.Now()))
 }
 

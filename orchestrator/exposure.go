@@ -28,7 +28,7 @@ func (k *Key) Exposure(lockout fsm.Lockout) (inUse bool, material []fsm.ID) {
 // stampCredentials notes that a keystore gets other credentials after a lockout. Call it before
 // they are sealed.
 func (c *call) stampCredentials(k *Keystore, credentials keystore.Credentials) error {
-	lockout, err := c.View().Lockout()
+	lockout, err := c.View().StoredLockout()
 	if err != nil || lockout.Index == 0 {
 		return err
 	}
@@ -50,7 +50,7 @@ func (c *call) stampCredentials(k *Keystore, credentials keystore.Credentials) e
 // stampOfVersion returns the fsm.Lockout.Stamp for a new version of a key in a vault. It is zero
 // while the vault has a keystore that the intruder may control, since the version may go there.
 func (c *call) stampOfVersion(vault fsm.ID) (fsm.ID, error) {
-	lockout, err := c.View().Lockout()
+	lockout, err := c.View().StoredLockout()
 	if err != nil || lockout.Index == 0 {
 		return fsm.ID{}, err
 	}

@@ -18,7 +18,7 @@ type Listener struct {
 	net.Listener
 	config         ListenerConfig
 	handshakeSlots lifoSemaphore // limits how many handshakes do cryptography at once
-	otherCAs otherCACache
+	otherCAs       otherCACache
 
 	established chan net.Conn // connections for Accept
 	ctx         context.Context

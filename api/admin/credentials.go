@@ -148,22 +148,34 @@ func tokenOf(record fsm.TokenRecord, now time.Time) client.Token {
 
 // apiKeys lists the API keys. This interface cannot create or delete them: callers need an API key
 // of a Manager for that (see package rest), or an order of the administrators.
-func (s *Server) apiKeys(ctx context.Context, _ request) (client.APIKeys, error) {
-	out := client.APIKeys{APIKeys: []client.APIKey{}}
-	err := s.viewLinearizable(ctx, func(v *fsm.View) error {
-		records, err := v.APIKeys()
-		for _, record := range records {
-			out.APIKeys = append(out.APIKeys, apiKeyOf(v, record))
+func (s *Server) apiKeys(ctx context.Context, r request) (client.APIKeys, error) {
+	out, query := client.APIKeys{APIKeys: []client.APIKey{}}, r.URL.Query()
+	limit, err := queryNumber(r, "limit", 0)
+	if err != nil {
+		return out, err
+	}
+	q := fsm.AccessQuery{Kind: fsm.AccessAPIKeys, Cursor: query.Get("cursor"), Limit: int(limit), Find: query.Get("find"), Managers: query.Has("managers")}
+	if q.Managers && query.Get("managers") != "true" {
+		return out, invalid("managers must be true, or left out")
+	}
+	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
+		page, err := v.AccessPage(fsm.AccessScope{All: true, Now: fsm.TimeOf(s.now())}, q)
+		if wrong, ok := errors.AsType[fsm.AccessQueryError](err); ok {
+			return invalid("%v", wrong)
 		}
+		for _, item := range page.Items {
+			out.APIKeys = append(out.APIKeys, apiKeyOf(v, item))
+		}
+		out.Metadata = client.AccessMetadata{HasCursors: q.Cursor != "", NextCursor: page.Next}
 		return err
 	})
 	return out, err
 }
 
-func apiKeyOf(v *fsm.View, record fsm.APIKeyRecord) client.APIKey {
-	out := client.APIKey{ID: uuidText(record.ID), Name: record.Name, CreatedAt: record.Created.At.Time().UTC(), CreatedBy: record.Created.By}
-	if state, err := v.APIKeyState(record.ID); err == nil {
-		out.LastUsed = state.LastUsed.Time()
+func apiKeyOf(v *fsm.View, item fsm.AccessItem) client.APIKey {
+	record := item.APIKey
+	out := client.APIKey{
+		ID: uuidText(record.ID), Name: record.Name, CreatedAt: record.Created.At.Time().UTC(), CreatedBy: record.Created.By, LastUsed: item.LastUsed.Time(),
 	}
 	for _, g := range record.Grants {
 		shown := client.Grant{Role: g.Role, KeyRing: g.KeyRing, Expires: g.Expires.Time().UTC()}

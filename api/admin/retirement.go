@@ -49,7 +49,7 @@ func (s *Server) retirement(v *fsm.View) (*client.Retirement, error) {
 			out.Summary = "the clean-up waits for " + joinNames(names)
 		}
 	}
-	lockout, lockoutErr := v.Lockout()
+	lockout, lockoutErr := v.StoredLockout()
 	if r.BreakIn.Index != 0 && !lockout.BackedUp { // that backup is the last step
 		out.Summary += "; `tumbler cluster exposed` lists what is left to do after the break-in"
 	}
@@ -70,9 +70,9 @@ func (s *Server) cleanupWarnings(v *fsm.View, members []client.Member) (list []s
 		list = append(list, fmt.Sprintf("purged keys (%d) stay on the disks while order %d rewraps: let it finish, or cancel it",
 			v.Cluster().PurgedKeys, last.Number))
 	}
-	if l, err := v.Lockout(); err == nil && len(l.APIKeys) > 0 {
+	if l, err := v.StoredLockout(); err == nil && len(l.APIKeys)+int(l.Marked) > 0 {
 		list = append(list, fmt.Sprintf("the intruder is not locked out, since API keys from before the break-in (%d) "+
-			"still work: see `tumbler cluster exposed`", len(l.APIKeys)))
+			"still work: see `tumbler cluster exposed`", len(l.APIKeys)+int(l.Marked)))
 	}
 	if r := v.Retirement(); r.VaultsLeft > 0 && !r.Replacing() {
 		list = append(list, fmt.Sprintf("some vaults (%d) keep a KEK from before the last rotation, because they are damaged: "+

@@ -155,7 +155,7 @@ func (s *Server) endpoints() []endpoint {
 
 		route("GET", "/retired-keys/movable", Auditor, s.limitConcurrency(handleNoBody(s, s.movableRetiredKeys))),
 
-		route("GET", "/apikeys", Auditor, s.limitConcurrency(handleNoBody(s, s.apiKeys))),
+		route("GET", "/apikeys", Auditor, s.limitConcurrency(handleNoBody(s, s.apiKeys)), "cursor", "limit", "find", "managers"),
 
 		route("GET", "/orders/context", Auditor, handleNoBody(s, s.orderContext)),
 		route("POST", "/orders", Operator, handleJSON(s, s.submitOrder)),

@@ -72,7 +72,8 @@ func (g Grant) String() string {
 }
 
 type APIKeys struct {
-	APIKeys []APIKey `json:"api_keys"`
+	APIKeys  []APIKey       `json:"api_keys"`
+	Metadata AccessMetadata `json:"metadata,omitzero"` // only in a node's answer to a cursor
 }
 
 // APIKey lets a program get bearer tokens for /api/v2.
@@ -100,13 +101,12 @@ type CreatedAPIKey struct {
 
 // APIKeys lists API keys, without their secrets.
 func (c *Client) APIKeys(ctx context.Context) (APIKeys, error) {
-	return get[APIKeys](ctx, c, "/apikeys")
+	return c.FindAPIKeys(ctx, APIKeyQuery{})
 }
 
 // APIKeys lists the API keys that the caller manages, without their secrets.
 func (k *KMS) APIKeys(ctx context.Context) (all APIKeys, err error) {
-	err = k.call(ctx, request{method: http.MethodGet, path: "/apikeys"}, nil, &all)
-	return all, err
+	return k.FindAPIKeys(ctx, APIKeyQuery{})
 }
 
 // CreateAPIKey creates an API key. The caller needs the role Manager for the whole instance, or for

@@ -24,7 +24,8 @@ type Issuer struct {
 
 // Issuers is a list of issuers.
 type Issuers struct {
-	Issuers []Issuer `json:"issuers"`
+	Issuers  []Issuer       `json:"issuers"`
+	Metadata AccessMetadata `json:"metadata,omitzero"` // only in a node's answer to a cursor
 }
 
 // SignInRule gives the workloads that it describes the roles of an API key.
@@ -42,7 +43,8 @@ type SignInRule struct {
 
 // SignInRules is a list of sign-in rules.
 type SignInRules struct {
-	Rules []SignInRule `json:"sign_in_rules"`
+	Rules    []SignInRule   `json:"sign_in_rules"`
+	Metadata AccessMetadata `json:"metadata,omitzero"` // only in a node's answer to a cursor
 }
 
 // Session is somebody who is signed in to the web pages.
@@ -57,12 +59,13 @@ type Session struct {
 
 // Sessions is a list of sessions.
 type Sessions struct {
-	Sessions []Session `json:"sessions"`
+	Sessions []Session      `json:"sessions"`
+	Metadata AccessMetadata `json:"metadata,omitzero"` // only in a node's answer to a cursor
 }
 
 // Issuers lists the issuers. The caller must be a Manager of the instance or of a key ring.
 func (k *KMS) Issuers(ctx context.Context) (all Issuers, err error) {
-	err = k.call(ctx, request{method: http.MethodGet, path: "/issuers"}, nil, &all)
+	all.Issuers, err = readAccessList(ctx, k.accessPage, "/issuers", url.Values{}, func(p accessPage) []Issuer { return p.Issuers })
 	return all, err
 }
 
@@ -84,7 +87,7 @@ func (k *KMS) DeleteIssuer(ctx context.Context, name string) (done Result, err e
 
 // SignInRules lists the rules of the API keys that the caller manages.
 func (k *KMS) SignInRules(ctx context.Context) (all SignInRules, err error) {
-	err = k.call(ctx, request{method: http.MethodGet, path: "/sign_in_rules"}, nil, &all)
+	all.Rules, err = readAccessList(ctx, k.accessPage, "/sign_in_rules", url.Values{}, func(p accessPage) []SignInRule { return p.Rules })
 	return all, err
 }
 
@@ -100,9 +103,9 @@ func (k *KMS) DeleteSignInRule(ctx context.Context, name string) (done Result, e
 	return done, err
 }
 
-// Sessions lists the newest 1,000 sessions of the API keys that the caller manages.
+// Sessions lists the open sessions of the API keys that the caller manages.
 func (k *KMS) Sessions(ctx context.Context) (all Sessions, err error) {
-	err = k.call(ctx, request{method: http.MethodGet, path: "/sessions"}, nil, &all)
+	all.Sessions, err = readAccessList(ctx, k.accessPage, "/sessions", url.Values{}, func(p accessPage) []Session { return p.Sessions })
 	return all, err
 }
 

@@ -2,10 +2,8 @@ package web
 
 import (
 	"cmp"
-	"fmt"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -33,7 +31,7 @@ type accessPage struct {
 	Issuers  []fsm.SignInRecord
 	Sessions []sessionRow
 
-	keys []kms.APIKey // all that the caller may see, by name
+	list fsm.AccessPage
 }
 
 type apiKeyRow struct {
@@ -48,13 +46,23 @@ type roleText struct {
 	Expired bool
 }
 
-// newAccessPage returns the page with this path. It reads the API keys, which all of them name.
-func (s *Server) newAccessPage(r *request, path, title string) (p *accessPage, err error) {
+// newAccessPage returns the page with this path, and reads the part of a list that the address asks
+// for. The search looks at what text returns.
+func (s *Server) newAccessPage(r *request, path, title string, kind fsm.AccessKind, text func(fsm.AccessItem) string) (p *accessPage, err error) {
 	p = &accessPage{Search: strings.TrimSpace(r.URL.Query().Get("q"))}
-	if p.keys, err = s.Service.APIKeys(r.Context(), r.caller); err != nil {
+	cursor := r.URL.Query().Get("cursor")
+	q := fsm.AccessQuery{Kind: kind, Cursor: cmp.Or(cursor, "start"), Limit: accessRowsPerPage}
+	if search := strings.ToLower(p.Search); search != "" {
+		q.Keep = func(i fsm.AccessItem) bool { return strings.Contains(strings.ToLower(text(i)), search) }
+	}
+	if p.list, err = s.Service.ListAccess(r.Context(), r.caller, q); err != nil {
 		return nil, err
 	}
-	slices.SortStableFunc(p.keys, func(a, b kms.APIKey) int { return cmp.Compare(a.Name, b.Name) })
+	p.pager = pager{
+		Found: when(len(p.list.Items) > 0, theme.Count(uint64(len(p.list.Items)))+" on this page"),
+		First: when(cursor != "", address(path, "q", p.Search)),
+		Next:  when(p.list.Next != "", address(path, "q", p.Search, "cursor", p.list.Next)),
+	}
 	if p.formPage, err = s.newFormPage(r, "access", title); err != nil {
 		return nil, err
 	}
@@ -76,30 +84,6 @@ func (p *accessPage) describe(count int, thing, text string) {
 	p.Text = text + when(!p.s.managesInstance(p.r), " You see only those of your key rings.")
 }
 
-// apiKey returns the API key with this id. If it was deleted meanwhile, the id is its name.
-func (p *accessPage) apiKey(id fsm.ID) fsm.APIKeyRecord {
-	if i := slices.IndexFunc(p.keys, func(k kms.APIKey) bool { return k.ID == id }); i >= 0 {
-		return p.keys[i].APIKeyRecord
-	}
-	return fsm.APIKeyRecord{ID: id, Name: kms.FormatID(id)}
-}
-
-// choose returns the part of a list that the address asks for, and sets the pager. The search looks
-// at what text returns.
-func choose[T any](p *accessPage, all []T, text func(T) string) []T {
-	search := strings.ToLower(p.Search)
-	found := slices.DeleteFunc(slices.Clone(all), func(one T) bool { return !strings.Contains(strings.ToLower(text(one)), search) })
-	first, _ := strconv.Atoi(p.r.URL.Query().Get("offset")) // without a number, the list begins with the first
-	first = min(max(first, 0), len(found))
-	end := min(first+accessRowsPerPage, len(found))
-	p.pager = pager{
-		Found: when(end > first, fmt.Sprintf("%s to %s of %s", theme.Count(uint64(first+1)), theme.Count(uint64(end)), theme.Count(uint64(len(found))))),
-		First: when(first > 0, address(p.r.URL.Path, "q", p.Search)),
-		Next:  when(end < len(found), address(p.r.URL.Path, "q", p.Search, "offset", strconv.Itoa(end))),
-	}
-	return found[first:end]
-}
-
 func (s *Server) roleTexts(r *request, grants []fsm.Grant) (all []roleText) {
 	for _, g := range grants {
 		until := when(g.Expires != 0, ", until "+theme.Moment(g.Expires.Time()))
@@ -116,14 +100,17 @@ func (s *Server) roleTexts(r *request, grants []fsm.Grant) (all []roleText) {
 }
 
 func (s *Server) showAPIKeys(w http.ResponseWriter, r *request) error {
-	p, err := s.newAccessPage(r, apiKeysPath, "API keys")
+	p, err := s.newAccessPage(r, apiKeysPath, "API keys", fsm.AccessAPIKeys, func(i fsm.AccessItem) string {
+		return i.APIKey.Name + " " + kms.FormatID(i.APIKey.ID) + " " + kms.FormatGrants(i.APIKey.Grants)
+	})
 	if err != nil {
 		return err
 	}
-	p.describe(len(p.keys), "API key", "An API key has roles. Its secret gives them to a program or a person, and a sign-in rule gives them to a workload.")
+	p.describe(p.list.Total, "API key", "An API key has roles. Its secret gives them to a program or a person, and a sign-in rule gives them to a workload.")
 	p.Main = p.add("create-api-key", "", "role", string(kms.RoleReader))
-	for _, k := range choose(p, p.keys, func(k kms.APIKey) string { return k.Name + " " + kms.FormatID(k.ID) + " " + kms.FormatGrants(k.Grants) }) {
-		row := apiKeyRow{ID: kms.FormatID(k.ID), Name: k.Name, LastUsed: theme.Ago(k.LastUsed, s.now()), Roles: s.roleTexts(r, k.Grants)}
+	for _, item := range p.list.Items {
+		k := item.APIKey
+		row := apiKeyRow{ID: kms.FormatID(k.ID), Name: k.Name, LastUsed: theme.Ago(item.LastUsed.Time(), s.now()), Roles: s.roleTexts(r, k.Grants)}
 		row.IsOwn = row.ID == r.apiKeyID
 		fields := []string{"name", k.Name, "api-key", row.ID, "own", when(row.IsOwn, "yes")}
 		row.Revoke, row.Delete = p.add("revoke-tokens", "", fields...).about(k.Name), p.add("delete-api-key", "", fields...).about(k.Name)
@@ -208,18 +195,20 @@ type sessionRow struct {
 }
 
 func (s *Server) showSessions(w http.ResponseWriter, r *request) error {
-	p, err := s.newAccessPage(r, sessionsPath, "Sessions")
+	p, err := s.newAccessPage(r, sessionsPath, "Sessions", fsm.AccessSessions, func(i fsm.AccessItem) string {
+		return i.Session.Person + " " + i.APIKey.Name + " " + i.Session.Address
+	})
 	if err != nil {
 		return err
 	}
-	all, err := s.Service.Sessions(r.Context(), r.caller)
-	if err != nil {
-		return err
+	p.describe(len(p.list.Items), "open session", "A session lets a browser use these pages, on any node. The tokens of programs are not listed.")
+	if p.First+p.Next+p.Search != "" { // nothing counts those that the page does not show
+		p.Headline = "Open sessions"
 	}
-	p.describe(len(all), "open session", "A session lets a browser use these pages, on any node. The tokens of programs are not listed.")
-	for _, one := range choose(p, all, func(t fsm.KnownToken) string { return t.Person + " " + p.apiKey(t.APIKey).Name + " " + t.Address }) {
+	for _, item := range p.list.Items {
+		one := item.Session
 		id := kms.FormatID(one.ID)
-		row := sessionRow{Person: one.Person, APIKey: p.apiKey(one.APIKey).Name, Address: one.Address, IsOwn: id == kms.TokenID(r.caller.Token),
+		row := sessionRow{Person: one.Person, APIKey: item.APIKey.Name, Address: one.Address, IsOwn: id == kms.TokenID(r.caller.Token),
 			Began: theme.Ago(one.At.Time(), s.now()), Ends: theme.Moment(one.Expires.Time())}
 		name := cmp.Or(row.Person, row.APIKey)
 		row.End = p.add("end-session", "", "name", name, "api-key", kms.FormatID(one.APIKey), "session", id).about(name)

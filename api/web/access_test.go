@@ -55,7 +55,7 @@ func TestLifeOfAnAPIKey(t *testing.T) {
 	end := s.Now().AddDate(0, 0, 2).UTC()
 	secret, id := b.createAPIKey("name", "<orders>", "role", "Writer", "until", end.Format(time.DateOnly))
 	list := func() page { return b.get("/ui/api-keys?q=ORDERS") }
-	list().want(t, "Three API keys", "&lt;orders&gt;", id, "Writer of key ring default, until "+end.Format("2 January 2006"), "Not seen", "1 to 1 of 1")
+	list().want(t, "Three API keys", "&lt;orders&gt;", id, "Writer of key ring default, until "+end.Format("2 January 2006"), "Not seen", "1 on this page")
 	user := s.signInWith(secret)
 	list().wantNot(t, secret, "Not seen", "Expired")
 	user.get("/ui/keys").wantNot(t, ">Access<")
@@ -85,11 +85,25 @@ func TestListOfAPIKeysHasPages(t *testing.T) {
 		b.post("/ui/api-keys", "name", fmt.Sprintf("job-%02d", i), "role", "Reader", "ring", "*")
 	}
 	p := b.get("/ui/api-keys?q=job-")
-	p.want(t, "28 API keys", "job-24", "1 to 25 of 26")
+	p.want(t, "28 API keys", "job-24", "25 on this page")
 	p.wantNot(t, "job-25")
-	b.follow(p, "Next").want(t, "28 API keys", "job-25", "26 to 26 of 26")
-	b.get("/ui/api-keys?offset=-1").want(t, "28 API keys", "1 to 25 of 28")
-	b.get("/ui/api-keys?offset=99").want(t, "28 API keys")
+	b.follow(p, "Next").want(t, "28 API keys", "job-25", "1 on this page")
+	b.get("/ui/api-keys?cursor=wrong").wantRejected(t, http.StatusBadRequest)
+}
+
+func TestARuleNamesOneOfManyAPIKeys(t *testing.T) {
+	s := newTestServer(t, testcluster.Options{})
+	b := s.signInAs(kms.RoleManager)
+	s.addIssuer("cluster")
+	for i := range 100 {
+		b.post("/ui/api-keys", "name", fmt.Sprint("job-", i%99), "role", "Reader", "ring", "*")
+	}
+	p := b.get("/ui/sign-in-rules")
+	p.wantNot(t, "<option>job-")
+	p = b.send(p, "/sign-in-rules", "name", "orders", "subject", "shop", "audience", "tumbler", "api-key-name", "job-0")
+	p.wantRejected(t, http.StatusBadRequest, "More than one API key", `value="job-0"`)
+	b.send(p, "/sign-in-rules", "api-key-name", "job").wantRejected(t, http.StatusBadRequest, "No API key")
+	b.send(p, "/sign-in-rules", "api-key-name", "job-7").want(t, "One sign-in rule", "job-7")
 }
 
 // addIssuer adds an issuer of JWTs whose key nobody has.

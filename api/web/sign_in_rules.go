@@ -18,35 +18,39 @@ type ruleRow struct {
 }
 
 func (s *Server) showRules(w http.ResponseWriter, r *request) error {
-	p, err := s.newAccessPage(r, rulesPath, "Sign-in rules")
+	p, err := s.newAccessPage(r, rulesPath, "Sign-in rules", fsm.AccessRules, func(i fsm.AccessItem) string {
+		return strings.Join([]string{i.SignIn.Name, i.SignIn.Rule.Issuer, i.SignIn.Rule.Subject, i.APIKey.Name}, " ")
+	})
 	if err != nil {
 		return err
 	}
 	if p.Issuers, err = s.Service.Issuers(r.Context(), r.caller); err != nil {
 		return err
 	}
-	all, err := s.Service.SignInRules(r.Context(), r.caller)
+	keys, err := s.Service.ListAccess(r.Context(), r.caller, fsm.AccessQuery{Kind: fsm.AccessAPIKeys, Cursor: "start", Limit: maxAPIKeyOptions})
 	if err != nil {
 		return err
 	}
-	p.describe(len(all), "sign-in rule", "A rule gives a workload the roles of an API key. The workload presents its own JWT or certificate, and needs no secret.")
+	p.describe(p.list.Total, "sign-in rule", "A rule gives a workload the roles of an API key. The workload presents its own JWT or certificate, and needs no secret.")
 	p.Main = p.add("create-rule", when(len(p.Issuers) == 0, "A Manager of the instance must add an issuer first."))
 	p.Main.options = map[string][]string{}
 	for _, issuer := range p.Issuers {
 		p.Main.options["issuer"] = append(p.Main.options["issuer"], issuer.Name)
 	}
-	for _, k := range p.keys { // two API keys can have the same name
-		p.Main.options["api-key"] = append(p.Main.options["api-key"], k.Name+idSeparator+kms.FormatID(k.ID))
+	if keys.Next == "" {
+		for _, i := range keys.Items { // two API keys can have the same name
+			p.Main.options["api-key"] = append(p.Main.options["api-key"], i.APIKey.Name+idSeparator+kms.FormatID(i.APIKey.ID))
+		}
 	}
-	text := func(one fsm.SignInRecord) string {
-		return strings.Join([]string{one.Name, one.Rule.Issuer, one.Rule.Subject, p.apiKey(one.Rule.APIKey).Name}, " ")
-	}
-	for _, one := range choose(p, all, text) {
-		key := p.apiKey(one.Rule.APIKey)
+	for _, item := range p.list.Items {
+		one, key := item.SignIn, item.APIKey
 		p.Rules = append(p.Rules, ruleRow{one.Rule, one.Name, key.Name, s.roleTexts(r, key.Grants), p.add("delete-rule", "", "name", one.Name).about(one.Name)})
 	}
 	return s.show(w, r, "sign-in-rules", p)
 }
+
+// maxAPIKeyOptions is how many API keys the form for a rule offers. With more, it asks for a name.
+const maxAPIKeyOptions = 100
 
 // idSeparator is between the name and the id in the options of the field "api-key".
 const idSeparator = " · "
@@ -62,16 +66,35 @@ func (f *form) Options(field string) []string {
 
 func (s *Server) createRule(w http.ResponseWriter, r *request) error {
 	rule := fsm.SignInRule{Issuer: r.text("issuer"), Subject: r.text("subject"), Audience: r.text("audience")}
-	option := strings.Split(r.text("api-key"), idSeparator)
-	var isID bool
-	if rule.APIKey, isID = kms.ParseID(option[len(option)-1]); !isID {
-		return kms.ErrInvalidField.WithDetail("choose the API key whose roles the workloads get")
+	var err error
+	if rule.APIKey, err = s.readAPIKey(r); err != nil {
+		return err
 	}
 	claims, err := readClaims(r)
 	if rule.Claims = claims; err == nil {
 		err = s.Service.CreateSignInRule(r.Context(), r.caller, r.text("name"), rule)
 	}
 	return s.finish(w, r, rulesPath, err)
+}
+
+// readAPIKey returns the API key that was chosen or named in the form for a rule.
+func (s *Server) readAPIKey(r *request) (fsm.ID, error) {
+	option, name := strings.Split(r.text("api-key"), idSeparator), r.text("api-key-name")
+	id, isID := kms.ParseID(cmp.Or(name, option[len(option)-1]))
+	switch {
+	case isID:
+		return id, nil
+	case name == "":
+		return id, kms.ErrInvalidField.WithDetail("choose the API key whose roles the workloads get")
+	}
+	found, err := s.Service.ListAccess(r.Context(), r.caller, fsm.AccessQuery{Kind: fsm.AccessAPIKeys, Cursor: "start", Limit: 2, Find: name})
+	if err != nil {
+		return id, err
+	}
+	if len(found.Items) != 1 {
+		return id, kms.ErrInvalidField.WithDetail("%s API key has this name: copy the ID from the list of API keys", cmp.Or(when(len(found.Items) == 0, "no"), "more than one"))
+	}
+	return found.Items[0].APIKey.ID, nil
 }
 
 // readClaims returns the claims in a form, or nil. To ignore a line would let more workloads in

@@ -67,7 +67,7 @@ func bootstrap(ctx context.Context, i *command.Invocation) error {
 		APIKey fieldalias.NewAPIKey `json:"api_key"`
 	}{made, fieldalias.NewAPIKey{CreatedAPIKey: made.APIKey}}
 	if i.JSON {
-		result.APIKey.Complete(ctx, i.Admin.APIKeys)
+		result.APIKey.Complete(ctx, i.Admin.FindAPIKeys)
 	}
 	return i.PrintResult(result, func(w io.Writer) {
 		command.PrintLine(w, "OK\nA cluster with one member was created.")

@@ -168,7 +168,7 @@ func createAPIKey(ctx context.Context, i *command.Invocation) error {
 	}
 	result := fieldalias.NewAPIKey{CreatedAPIKey: created}
 	if i.JSON {
-		result.Complete(ctx, kms.APIKeys)
+		result.Complete(ctx, kms.FindAPIKeys)
 	}
 	return i.PrintOK(result, lines...)
 }
@@ -245,7 +245,7 @@ func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, de
 	if isID(word) {
 		return word, word, nil
 	}
-	keys, err := readAPIKeys(ctx, i)
+	keys, err := readAPIKeys(ctx, i, client.APIKeyQuery{Find: word})
 	if err != nil {
 		return "", "", fmt.Errorf("%q is not a whole ID, and the API keys could not be listed to find it: %w", word, err)
 	}
@@ -261,27 +261,23 @@ func findAPIKey(ctx context.Context, i *command.Invocation, word string) (id, de
 
 // isLastManager reports whether an API key is the only one that can create others.
 func isLastManager(ctx context.Context, i *command.Invocation, id string) (bool, error) {
-	keys, err := readAPIKeys(ctx, i)
-	managers := slices.DeleteFunc(keys.APIKeys, func(k client.APIKey) bool {
-		return !slices.ContainsFunc(k.Grants, func(g client.Grant) bool {
-			return g.Role == client.RoleManager && g.Key == "" && g.KeyRing == "" && g.Vault == "" && !hasEnded(g)
-		})
-	})
+	keys, err := readAPIKeys(ctx, i, client.APIKeyQuery{Managers: true, Limit: 2})
+	managers := keys.APIKeys
 	return len(managers) == 1 && strings.EqualFold(managers[0].ID, id), err
 }
 
 // hasEnded reports whether a role has ended, by this machine's clock.
 func hasEnded(g client.Grant) bool { return !g.Expires.IsZero() && !g.Expires.After(time.Now()) }
 
-// readAPIKeys returns all API keys if the user has a certificate of the cluster, and otherwise
+// readAPIKeys searches all API keys if the user has a certificate of the cluster, and otherwise
 // those that the user's API key manages.
-func readAPIKeys(ctx context.Context, i *command.Invocation) (client.APIKeys, error) {
+func readAPIKeys(ctx context.Context, i *command.Invocation, q client.APIKeyQuery) (client.APIKeys, error) {
 	config, err := i.KMSConfig()
 	if config.CertFile != "" && config.SignInRule == "" && !i.Has("api-key-file") {
 		if err := i.Connect(); err != nil {
 			return client.APIKeys{}, err
 		}
-		return i.Admin.APIKeys(ctx)
+		return i.Admin.FindAPIKeys(ctx, q)
 	}
 	if err == nil && config.APIKey == "" && config.SignInRule == "" {
 		return client.APIKeys{}, &client.ConfigError{Field: "API key", Err: errors.New(
@@ -292,18 +288,19 @@ func readAPIKeys(ctx context.Context, i *command.Invocation) (client.APIKeys, er
 	if err != nil {
 		return client.APIKeys{}, err
 	}
-	return kms.APIKeys(ctx)
+	return kms.FindAPIKeys(ctx, q)
 }
 
 func listAPIKeys(ctx context.Context, i *command.Invocation) error {
-	keys, err := readAPIKeys(ctx, i)
+	keys, err := readAPIKeys(ctx, i, client.APIKeyQuery{})
 	if err != nil {
 		return err
 	}
 	return i.PrintResult(keys, func(w io.Writer) {
 		t := command.NewTable("ID", "NAME", "ROLES", "CREATED", "BY", "LAST USED")
+		known := knownAPIKeysOf(keys.APIKeys)
 		for _, k := range keys.APIKeys {
-			t.AddRow(command.ShortID(k.ID), k.Name, listGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), nameOfAPIKey(k.CreatedBy, keys), lastUsed(k))
+			t.AddRow(command.ShortID(k.ID), k.Name, listGrants(k.Grants), k.CreatedAt.UTC().Format(time.DateOnly), known.name(k.CreatedBy), lastUsed(k))
 		}
 		t.Print(w)
 	})
@@ -316,18 +313,52 @@ func lastUsed(k client.APIKey) string {
 	return k.LastUsed.UTC().Format("2006-01-02 15:04")
 }
 
-// nameOfAPIKey returns the name of the API key with the ID by, or else what is known of it. keys
-// has the API keys that the user sees.
-func nameOfAPIKey(by string, keys client.APIKeys) string {
-	isOfNoTeam := func(k client.APIKey) bool {
-		return !slices.ContainsFunc(k.Grants, func(g client.Grant) bool { return g.KeyRing != "" })
+// knownAPIKeys has the API keys that a table names, as far as the user sees them.
+type knownAPIKeys struct {
+	byID    map[string]client.APIKey
+	seesAll bool
+}
+
+func knownAPIKeysOf(keys []client.APIKey) knownAPIKeys {
+	known := knownAPIKeys{byID: map[string]client.APIKey{}}
+	for _, k := range keys {
+		known.byID[k.ID] = k
+		known.seesAll = known.seesAll || !slices.ContainsFunc(k.Grants, func(g client.Grant) bool { return g.KeyRing != "" })
 	}
-	switch n := slices.IndexFunc(keys.APIKeys, func(k client.APIKey) bool { return k.ID == by }); {
-	case n >= 0:
-		return keys.APIKeys[n].Name
+	return known
+}
+
+// lookUpAPIKeys reads the API keys with these IDs for a table: a few among many one by one, and
+// otherwise the whole list.
+func lookUpAPIKeys(ctx context.Context, i *command.Invocation, kms *client.KMS, ids []string) (knownAPIKeys, error) {
+	const few = 50
+	if i.JSON {
+		return knownAPIKeys{}, nil
+	}
+	if ids = slices.Compact(slices.Sorted(slices.Values(ids))); len(ids) > few {
+		all, err := kms.APIKeys(ctx)
+		return knownAPIKeysOf(all.APIKeys), err
+	}
+	first, err := kms.FindAPIKeys(ctx, client.APIKeyQuery{Limit: few})
+	keys := first.APIKeys
+	for _, id := range ids {
+		if err == nil && len(first.APIKeys) == few && isID(id) {
+			var found client.APIKeys
+			found, err = kms.FindAPIKeys(ctx, client.APIKeyQuery{Find: id})
+			keys = append(keys, found.APIKeys...)
+		}
+	}
+	return knownAPIKeysOf(keys), err
+}
+
+// name returns the name of the API key with the ID by, or else what is known of it.
+func (known knownAPIKeys) name(by string) string {
+	switch k, ok := known.byID[by]; {
+	case ok:
+		return k.Name
 	case uuid.Validate(by) != nil:
 		return command.DashIfEmpty(by)
-	case slices.ContainsFunc(keys.APIKeys, isOfNoTeam): // so the user sees all API keys
+	case known.seesAll:
 		return "deleted " + command.ShortID(by)
 	}
 	return command.ShortID(by)

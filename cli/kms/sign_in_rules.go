@@ -134,15 +134,15 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 	if err != nil {
 		return err
 	}
-	keys, err := kms.APIKeys(ctx)
+	var ids []string
+	for _, rule := range all.Rules {
+		ids = append(ids, rule.APIKey, rule.CreatedBy)
+	}
+	keys, err := lookUpAPIKeys(ctx, i, kms, ids)
 	if err != nil {
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
-		roles := map[string]string{}
-		for _, k := range keys.APIKeys {
-			roles[k.ID] = listGrants(k.Grants)
-		}
 		t := command.NewTable("NAME", "ISSUER", "SUBJECT AND CLAIMS", "ROLES", "BY")
 		for _, rule := range all.Rules {
 			conditions := []string{rule.Subject}
@@ -152,7 +152,7 @@ func listRules(ctx context.Context, i *command.Invocation, kms *client.KMS) erro
 			for _, name := range slices.Sorted(maps.Keys(rule.Claims)) {
 				conditions = append(conditions, name+"="+rule.Claims[name])
 			}
-			t.AddRow(rule.Name, rule.Issuer, strings.Join(conditions, ", "), roles[rule.APIKey], nameOfAPIKey(rule.CreatedBy, keys))
+			t.AddRow(rule.Name, rule.Issuer, strings.Join(conditions, ", "), listGrants(keys.byID[rule.APIKey].Grants), keys.name(rule.CreatedBy))
 		}
 		t.Print(w)
 	})

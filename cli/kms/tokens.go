@@ -52,14 +52,18 @@ func listSessions(ctx context.Context, i *command.Invocation, service *client.KM
 	if err != nil {
 		return err
 	}
-	keys, err := service.APIKeys(ctx)
+	var ids []string
+	for _, s := range all.Sessions {
+		ids = append(ids, s.APIKey)
+	}
+	keys, err := lookUpAPIKeys(ctx, i, service, ids)
 	if err != nil {
 		return err
 	}
 	return i.PrintResult(all, func(w io.Writer) {
 		t := command.NewTable("ID", "PERSON", "API KEY", "FROM", "SINCE")
 		for _, s := range all.Sessions {
-			t.AddRow(command.ShortID(s.ID), command.DashIfEmpty(s.Person), nameOfAPIKey(s.APIKey, keys), s.Address, command.FormatTime(s.StartedAt))
+			t.AddRow(command.ShortID(s.ID), command.DashIfEmpty(s.Person), keys.name(s.APIKey), s.Address, command.FormatTime(s.StartedAt))
 		}
 		t.Print(w)
 	})

@@ -84,7 +84,7 @@ func checkExistingSecret(ctx context.Context, c *ceremony.Ceremony, name, path s
 	if err != nil || !ok {
 		return exists
 	}
-	keys, err := c.Admin.APIKeys(ctx)
+	keys, err := c.Admin.FindAPIKeys(ctx, client.APIKeyQuery{Find: id.String()})
 	if err != nil {
 		return err
 	}

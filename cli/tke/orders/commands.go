@@ -254,7 +254,7 @@ func checkAPIKeyExists(ctx context.Context, c *ceremony.Ceremony, o *order.Order
 	if err != nil {
 		return err
 	}
-	keys, err := c.Admin.APIKeys(ctx)
+	keys, err := c.Admin.FindAPIKeys(ctx, client.APIKeyQuery{Find: key.ID.String()})
 	if err != nil {
 		return fmt.Errorf("order %d was accepted, but the API keys could not be listed; run the command again to check that the API key exists: %w", o.Number, err)
 	}

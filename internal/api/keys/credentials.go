@@ -107,16 +107,17 @@ func parseTokenRequest(r *http.Request) (secret string, w *kms.Workload, err err
 }
 
 func (s *server) listAPIKeys(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	all, err := s.kms.APIKeys(ctx, r.Caller)
+	all, metadata, err := s.listAccess(ctx, r, fsm.AccessAPIKeys)
 	idOrEmpty := func(id fsm.ID) string {
 		if id == (fsm.ID{}) {
 			return ""
 		}
 		return kms.FormatID(id)
 	}
-	out := client.APIKeys{APIKeys: make([]client.APIKey, len(all))}
-	for n, k := range all {
-		out.APIKeys[n] = client.APIKey{ID: kms.FormatID(k.ID), Name: k.Name, CreatedAt: k.Created.At.Time(), CreatedBy: k.Created.By, LastUsed: k.LastUsed}
+	out := client.APIKeys{APIKeys: make([]client.APIKey, len(all)), Metadata: metadata}
+	for n, item := range all {
+		k := item.APIKey
+		out.APIKeys[n] = client.APIKey{ID: kms.FormatID(k.ID), Name: k.Name, CreatedAt: k.Created.At.Time(), CreatedBy: k.Created.By, LastUsed: item.LastUsed.Time()}
 		for _, g := range k.Grants {
 			out.APIKeys[n].Grants = append(out.APIKeys[n].Grants, client.Grant{
 				Role: g.Role, KeyRing: g.KeyRing, Key: idOrEmpty(g.Key), Vault: idOrEmpty(g.Vault), Token: idOrEmpty(g.Token), Expires: g.Expires.Time(),

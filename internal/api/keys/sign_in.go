@@ -16,11 +16,27 @@ func ok(body any, err error) (route.Response, error) {
 	return route.Response{Status: http.StatusOK, Body: body}, err
 }
 
+// listAccess reads the page that a request asks for. The metadata is zero without a cursor.
+func (s *server) listAccess(ctx context.Context, r route.Request, kind fsm.AccessKind) ([]fsm.AccessItem, client.AccessMetadata, error) {
+	q := fsm.AccessQuery{
+		Kind: kind, Cursor: parseCursor(r.Query), Limit: r.Query.Integer("limit", 1, 1000),
+		Find: r.Query.Values.Get("find"), Managers: r.Query.Flag("managers"),
+	}
+	if q.Find == "" && r.Query.Values.Has("find") {
+		r.Query.SetError("find", "the name of an API key, or the beginning of its id")
+	}
+	if r.Query.Err != nil {
+		return nil, client.AccessMetadata{}, r.Query.Err
+	}
+	page, err := s.kms.ListAccess(ctx, r.Caller, q)
+	return page.Items, client.AccessMetadata{HasCursors: q.Cursor != "", NextCursor: page.Next}, err
+}
+
 func (s *server) listIssuers(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	all, err := s.kms.Issuers(ctx, r.Caller)
-	out := client.Issuers{Issuers: make([]client.Issuer, len(all))}
-	for n, record := range all {
-		i := record.Issuer
+	all, metadata, err := s.listAccess(ctx, r, fsm.AccessIssuers)
+	out := client.Issuers{Issuers: make([]client.Issuer, len(all)), Metadata: metadata}
+	for n, item := range all {
+		record, i := item.SignIn, item.SignIn.Issuer
 		out.Issuers[n] = client.Issuer{
 			Name: record.Name, URL: i.URL, Keys: i.Keys, KeysURL: i.KeysURL, ServerCA: i.ServerCA, ClientCA: i.ClientCA, Kind: string(i.Kind),
 			CreatedAt: record.Created.At.Time(), CreatedBy: record.Created.By,
@@ -59,10 +75,10 @@ func deleteByName(do func(context.Context, kms.Caller, string) (bool, error)) fu
 }
 
 func (s *server) listRules(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	all, err := s.kms.SignInRules(ctx, r.Caller)
-	out := client.SignInRules{Rules: make([]client.SignInRule, len(all))}
-	for n, record := range all {
-		rule := record.Rule
+	all, metadata, err := s.listAccess(ctx, r, fsm.AccessRules)
+	out := client.SignInRules{Rules: make([]client.SignInRule, len(all)), Metadata: metadata}
+	for n, item := range all {
+		record, rule := item.SignIn, item.SignIn.Rule
 		out.Rules[n] = client.SignInRule{
 			Name: record.Name, Issuer: rule.Issuer, Subject: rule.Subject, Audience: rule.Audience, Claims: rule.Claims, APIKey: kms.FormatID(rule.APIKey),
 			CreatedAt: record.Created.At.Time(), CreatedBy: record.Created.By,
@@ -90,9 +106,10 @@ func (s *server) createRule(ctx context.Context, r route.Request, in ruleRequest
 }
 
 func (s *server) listSessions(ctx context.Context, r route.Request, _ route.Empty) (route.Response, error) {
-	all, err := s.kms.Sessions(ctx, r.Caller)
-	out := client.Sessions{Sessions: make([]client.Session, len(all))}
-	for n, t := range all {
+	all, metadata, err := s.listAccess(ctx, r, fsm.AccessSessions)
+	out := client.Sessions{Sessions: make([]client.Session, len(all)), Metadata: metadata}
+	for n, item := range all {
+		t := item.Session
 		out.Sessions[n] = client.Session{
 			ID: kms.FormatID(t.ID), APIKey: kms.FormatID(t.APIKey), Person: t.Person, Address: t.Address, StartedAt: t.At.Time(), ExpiresAt: t.Expires.Time(),
 		}

@@ -19,10 +19,10 @@ type NewAPIKey struct {
 
 // Complete reads the old fields from the list of API keys, since a node answers only with the id
 // and the secret. If that fails, they stay empty: the secret must be printed in any case.
-func (k *NewAPIKey) Complete(ctx context.Context, list func(context.Context) (client.APIKeys, error)) {
+func (k *NewAPIKey) Complete(ctx context.Context, list func(context.Context, client.APIKeyQuery) (client.APIKeys, error)) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	all, _ := list(ctx)
+	all, _ := list(ctx, client.APIKeyQuery{Find: k.ID})
 	for _, listed := range all.APIKeys {
 		if listed.ID == k.ID {
 			k.Name, k.Role, k.CreatedAt, k.CreatedBy = listed.Name, onlyRole(listed.Grants), listed.CreatedAt, listed.CreatedBy

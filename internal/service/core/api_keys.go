@@ -6,7 +6,6 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"tumbler/cryptounit/order"
@@ -16,9 +15,9 @@ import (
 const (
 	// MaxGrants is the largest number of roles of an API key.
 	MaxGrants = 20
-	// MaxAPIKeys is the largest number of API keys that programs can make in an instance, since
-	// some calls read all of them. An order of the administrators can make more. Sign-in rules have
-	// the same limit.
+	// MaxAPIKeys is the largest number of API keys that programs can make in an instance without
+	// their index (fsm.View.HasAccessIndex). With it the limit is 50,000. An order of the
+	// administrators can make more. Sign-in rules have the same limits.
 	MaxAPIKeys = 2000
 )
 
@@ -84,20 +83,14 @@ func (s *Service) CreateAPIKey(ctx context.Context, caller Caller, name string, 
 // apiKeyOfSameRequest returns the API key that the same request has made before. If there is none,
 // it returns an empty record, and ErrTooManyAPIKeys if the instance cannot have another API key.
 func (c *call) apiKeyOfSameRequest(created fsm.Change) (none fsm.APIKeyRecord, err error) {
-	all, err := c.view.APIKeys()
-	if err != nil {
+	record, err := c.view.APIKeyOfRequest(created)
+	switch {
+	case IsNotFound(err):
+		return none, c.checkQuota(ErrTooManyAPIKeys, "API keys", fsm.AccessAPIKeys)
+	case err != nil:
 		return none, err
 	}
-	for _, record := range all {
-		if record.Created.SameRequest(created) {
-			return record, c.checkAPIKey(record, record.ID)
-		}
-	}
-	sponsors := make([]fsm.ID, len(all))
-	for i, record := range all {
-		sponsors[i] = record.Sponsor
-	}
-	return none, c.checkQuota(ErrTooManyAPIKeys, "API keys", sponsors)
+	return record, c.checkAPIKey(record, record.ID)
 }
 
 // APIKey is an API key in a list. Its record has no hash.
@@ -106,26 +99,6 @@ type APIKey struct {
 	// LastUsed is the time of the last call or sign-in that was allowed. If another node has served
 	// that, it may be up to 10 minutes too early. Zero: none is known.
 	LastUsed time.Time
-}
-
-// APIKeys returns the API keys that the caller may see, by id: all of them, or those whose roles
-// are all in the caller's key rings.
-func (s *Service) APIKeys(ctx context.Context, caller Caller) (list []APIKey, err error) {
-	c, err := s.begin(ctx, caller, ActionListAPIKeys, "")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	visible, err := c.visibleAPIKeys()
-	for _, record := range visible {
-		state, err := c.view.APIKeyState(record.ID)
-		if err != nil {
-			return nil, TranslateError(err)
-		}
-		record.Hash = [32]byte{}
-		list = append(list, APIKey{record, max(state.LastUsed, s.uses.last(record.ID)).Time()})
-	}
-	return list, err
 }
 
 // DeleteAPIKey deletes an API key. Its bearer tokens become invalid at once. existed is false if
@@ -176,20 +149,12 @@ func (c *call) checkAPIKeyDeletion(id fsm.ID) error {
 
 // isLastManager reports whether the API key with this id is the only one that may make API keys.
 func (c *call) isLastManager(id fsm.ID) (bool, error) {
-	all, err := c.view.APIKeys()
-	is := false
-	for _, record := range all {
-		if !slices.ContainsFunc(record.Grants, func(g fsm.Grant) bool {
-			return Role(g.Role).Allows(ActionCreateAPIKey) && ScopeInstance.satisfiedBy(g) && !isExpired(g, c.now())
-		}) {
-			continue
-		}
-		if record.ID != id {
-			return false, err
-		}
-		is = true
+	if k, err := c.view.APIKey(id); err == nil && !grantsAllow(k.Grants, ActionCreateAPIKey, ScopeInstance.satisfiedBy, c.now()) {
+		return false, nil
 	}
-	return is, err
+	all := fsm.AccessScope{All: true, Now: fsm.TimeOf(c.now())}
+	page, err := c.view.AccessPage(all, fsm.AccessQuery{Kind: fsm.AccessAPIKeys, Managers: true, Cursor: "start", Limit: 1})
+	return page.Next == "" && len(page.Items) == 1 && page.Items[0].APIKey.ID == id, err
 }
 
 // TagGrant returns the tag for the record of an API key that the administrators make with an order.

@@ -1,14 +1,10 @@
 package core
 
 import (
-	"cmp"
 	"context"
-	"slices"
 
 	"tumbler/fsm"
 )
-
-const maxListedSessions = 1000
 
 // checkNotRevoked returns ErrUnauthorized if the caller's token or one of its ancestors is revoked,
 // or its rule deleted.
@@ -129,25 +125,4 @@ func (s *Service) RevokeTokens(ctx context.Context, caller Caller, apiKeyID stri
 	}
 	defer c.end()
 	return TranslateError(c.propose(&fsm.RevokeBearerTokens{APIKey: apiKey, By: c.apiKeyID()}))
-}
-
-// Sessions returns the newest 1,000 open sessions of the web pages, among those of the API keys
-// that the caller may see.
-func (s *Service) Sessions(ctx context.Context, caller Caller) (open []fsm.KnownToken, err error) {
-	c, err := s.begin(ctx, caller, ActionListSessions, "")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	visible, err := c.visibleAPIKeys()
-	now, breakIn := fsm.TimeOf(c.now()), c.view.Retirement().BreakIn.Index
-	for _, key := range visible {
-		known, err := c.view.KnownTokens(key.ID)
-		if err != nil {
-			return nil, TranslateError(err)
-		}
-		open = append(open, slices.DeleteFunc(known, func(t fsm.KnownToken) bool { return t.Revoked || t.Expires <= now || t.Index < breakIn })...)
-	}
-	slices.SortFunc(open, func(a, b fsm.KnownToken) int { return cmp.Compare(b.Index, a.Index) })
-	return open[:min(len(open), maxListedSessions)], err
 }

@@ -3,7 +3,6 @@ package core
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -12,8 +11,8 @@ import (
 	"tumbler/internal/service/workload"
 )
 
-// maxIssuers is small, since each TLS handshake reads all issuers.
-const maxIssuers = 20
+// The largest numbers of issuers, see accessLimit.
+const maxIssuers, maxIndexedIssuers = 20, 500
 
 // signInName has no capital letters, since a sign-in ignores the case of a name, as Vault does.
 var signInName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{1,89}$`)
@@ -52,22 +51,6 @@ func (c *call) putSignIn(r fsm.SignInRecord, replaces fsm.ID, detail string) err
 
 func (c *call) deleteSignIn(r fsm.SignInRecord) error {
 	return TranslateError(c.propose(&fsm.DeleteSignIn{ID: r.ID(), Serial: r.Serial, By: c.apiKeyID()}))
-}
-
-func sortedByName(records []fsm.SignInRecord) []fsm.SignInRecord {
-	slices.SortFunc(records, func(a, b fsm.SignInRecord) int { return cmp.Compare(a.Name, b.Name) })
-	return records
-}
-
-// Issuers returns all issuers, by name.
-func (s *Service) Issuers(ctx context.Context, caller Caller) ([]fsm.SignInRecord, error) {
-	c, err := s.begin(ctx, caller, ActionListIssuers, "")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	all, err := c.view.Issuers()
-	return sortedByName(all), TranslateError(err)
 }
 
 // PutIssuer adds an issuer. With replace it also replaces one that has this name: the rules then
@@ -119,9 +102,9 @@ func (s *Service) PutIssuer(ctx context.Context, caller Caller, name string, iss
 }
 
 func (c *call) checkRoomForIssuer() error {
-	all, err := c.view.Issuers()
-	if len(all) >= maxIssuers {
-		return ErrSignInConflict.WithDetail("the instance has %d issuers, and cannot have more", len(all))
+	n, err := c.view.AccessCounts(fsm.AccessIssuers, fsm.AccessScope{}, fsm.ID{})
+	if limit, advice := c.accessLimit(maxIssuers, maxIndexedIssuers); n.All >= limit {
+		return ErrSignInConflict.WithDetail("the instance has %d issuers, and cannot have more%s", n.All, advice)
 	}
 	return err
 }
@@ -155,20 +138,6 @@ func (s *Service) DeleteIssuer(ctx context.Context, caller Caller, name string) 
 	return true, c.deleteSignIn(record)
 }
 
-// SignInRules returns the rules of the API keys that the caller may see, by name.
-func (s *Service) SignInRules(ctx context.Context, caller Caller) ([]fsm.SignInRecord, error) {
-	c, err := s.begin(ctx, caller, ActionListRules, "")
-	if err != nil {
-		return nil, err
-	}
-	defer c.end()
-	all, err := c.view.SignInRules()
-	return sortedByName(slices.DeleteFunc(all, func(r fsm.SignInRecord) bool {
-		key, err := c.view.APIKey(r.Rule.APIKey)
-		return err != nil || !c.sees(key)
-	})), TranslateError(err)
-}
-
 // CreateSignInRule lets the workloads that a rule describes sign in with the roles of an API key.
 func (s *Service) CreateSignInRule(ctx context.Context, caller Caller, name string, rule fsm.SignInRule) error {
 	c, err := s.beginSignInChange(ctx, caller, ActionCreateRule, "sign-in rule", name)
@@ -195,7 +164,7 @@ func (s *Service) CreateSignInRule(ctx context.Context, caller Caller, name stri
 	case !IsNotFound(err):
 		return TranslateError(err)
 	}
-	if err := c.checkRoomForRule(); err != nil {
+	if err := c.checkQuota(ErrSignInConflict, "sign-in rules", fsm.AccessRules); err != nil {
 		return TranslateError(err)
 	}
 	for _, g := range key.Grants {
@@ -227,16 +196,6 @@ func (c *call) checkRule(rule *fsm.SignInRule) (key fsm.APIKeyRecord, err error)
 		return key, ErrForbidden.WithDetail("the caller's own API key has roles that it could not give: make a new one for this rule")
 	}
 	return key, nil
-}
-
-func (c *call) checkRoomForRule() error {
-	all, err := c.view.SignInRules()
-	sponsors := make([]fsm.ID, len(all))
-	for i, r := range all {
-		key, failed := c.view.APIKey(r.Rule.APIKey)
-		sponsors[i], err = sponsorOf(key), errors.Join(err, failed)
-	}
-	return cmp.Or(err, c.checkQuota(ErrSignInConflict, "sign-in rules", sponsors))
 }
 
 // DeleteSignInRule deletes a rule, and so ends its tokens. existed is false if there was none.

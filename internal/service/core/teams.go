@@ -2,6 +2,7 @@ package core
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"time"
 
@@ -11,10 +12,21 @@ import (
 // A team is a key ring with its Managers. They manage the API keys, sign-in rules and tokens of
 // their key ring, and can never give or take more than they have themselves.
 
+// These limits apply to API keys, and in the same way to sign-in rules.
 const (
-	maxPerSponsor   = 200 // API keys that one Manager of a key ring can have made; also sign-in rules
-	instanceReserve = 200 // of MaxAPIKeys, which only a Manager of the instance can use
+	maxIndexedAPIKeys = 50_000 // replaces MaxAPIKeys once the index is complete
+	maxPerTeam        = 5000   // if its Managers see that many, they cannot make more
+	maxPerSponsor     = 200    // that one Manager of a key ring can have made
+	instanceReserve   = 200    // the last ones, which only a Manager of the instance can make
 )
+
+// accessLimit returns one of two limits. The lower one comes with advice for an error.
+func (c *call) accessLimit(withoutIndex, withIndex int) (limit int, advice string) {
+	if c.view.HasAccessIndex() {
+		return withIndex, ""
+	}
+	return withoutIndex, fmt.Sprintf(". The limit rises to %d when the upgrade is final and the indexes are built", withIndex)
+}
 
 func (c *call) hasAccessLevel() bool { return c.view.Cluster().FeatureLevel >= fsm.AccessLevel }
 
@@ -89,11 +101,6 @@ func (c *call) sees(k fsm.APIKeyRecord) bool {
 	})
 }
 
-func (c *call) visibleAPIKeys() ([]fsm.APIKeyRecord, error) {
-	all, err := c.view.APIKeys()
-	return slices.DeleteFunc(all, func(k fsm.APIKeyRecord) bool { return !c.sees(k) }), TranslateError(err)
-}
-
 // checkManages returns ErrForbidden unless an API key is the caller's own, or the caller could give
 // all its roles. verb is what the caller wants to do with it.
 func (c *call) checkManages(k fsm.APIKeyRecord, verb string) error {
@@ -123,20 +130,24 @@ func (c *call) managedAPIKey(id fsm.ID, verb string) (fsm.APIKeyRecord, error) {
 	return record, c.checkManages(record, verb)
 }
 
-// checkQuota returns full unless the caller may make one more API key or rule. sponsors has one
-// entry for each that exists. No team can use up what others need.
-func (c *call) checkQuota(full *Error, what string, sponsors []fsm.ID) error {
-	sponsor, all := c.sponsor(), len(sponsors)
-	own := len(slices.DeleteFunc(sponsors, func(other fsm.ID) bool { return other != sponsor }))
-	switch {
-	case all >= MaxAPIKeys:
-		return full.WithDetail("the instance has %d %s, and cannot have more", all, what)
+// checkQuota returns full unless the caller may make one more API key or rule. No team can use up
+// what others need.
+func (c *call) checkQuota(full *Error, what string, kind fsm.AccessKind) error {
+	limit, advice := c.accessLimit(MaxAPIKeys, maxIndexedAPIKeys)
+	sponsor := c.sponsor()
+	switch n, err := c.view.AccessCounts(kind, c.accessScope(), sponsor); {
+	case err != nil:
+		return err
+	case sponsor == fsm.ID{} && n.All >= limit:
+		return full.WithDetail("the instance has %d %s, and cannot have more%s", n.All, what, advice)
 	case sponsor == fsm.ID{}:
 		return nil
-	case all >= MaxAPIKeys-instanceReserve:
-		return full.WithDetail("the instance has %d %s, and only its Manager can make more", all, what)
-	case own >= maxPerSponsor:
-		return full.WithDetail("this Manager of a key ring has %d %s, and cannot have more", own, what)
+	case n.All >= limit-instanceReserve:
+		return full.WithDetail("the instance is near its limit of %d %s, and only its Manager can make more%s", limit, what, advice)
+	case n.Sponsored >= maxPerSponsor:
+		return full.WithDetail("this Manager of a key ring has %d %s, and cannot have more", n.Sponsored, what)
+	case n.InScope >= maxPerTeam:
+		return full.WithDetail("the caller's key rings have %d %s, and only a Manager of the instance can make more", n.InScope, what)
 	}
 	return nil
 }

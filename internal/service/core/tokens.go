@@ -382,7 +382,7 @@ type cachedToken struct {
 	id         fsm.ID           // claims.ID
 	signed     string           // the token without its MAC. The key in the cache covers only the MAC
 	apiKey     fsm.APIKeyRecord // the API key's record in the state of stamp
-	stamp fsm.AccessStamp // of the view from which apiKey was read; zero: it was not read yet
+	stamp      fsm.AccessStamp  // of the view from which apiKey was read; zero: it was not read yet
 }
 
 // end returns when the token ends, unless it is renewed.

@@ -135,14 +135,14 @@ func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
 		if refused != nil {
 			continue
 		}
-		err := c.view.RulesOfIssuer(issuer.Name, client.Subjects(), func(r fsm.SignInRecord) (bool, error) {
+		err := c.view.RulesOfIssuer(issuer.Name, client.Subjects(), func(r fsm.SignInRecord) error {
 			if _, mismatch := client.Match(r.Rule); mismatch == nil {
 				if name != "" {
-					return false, ErrSignInRefused.WithDetail("several sign-in rules accept the client certificate: name one")
+					return ErrSignInRefused.WithDetail("several sign-in rules accept the client certificate: name one")
 				}
 				name = r.Name
 			}
-			return true, nil
+			return nil
 		})
 		if err != nil {
 			return "", err

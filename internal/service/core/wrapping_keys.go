@@ -34,7 +34,7 @@ func (c *call) wrappingKeys(ring string) (keys []fsm.Key, err error) {
 		}
 		ids = r.WrappingKeys
 	}
-	lockout, err := c.view.Lockout()
+	lockout, err := c.view.StoredLockout()
 	for _, id := range slices.Backward(ids) {
 		key, failed := c.view.Key(id)
 		switch v := key.CurrentVersion(); {

@@ -30,7 +30,7 @@ type Finder struct {
 	suspects []fsm.ID // the keys with derived ids that callers have made
 
 	ofIssuers Findings
-	stamp fsm.AccessStamp // of the view that gave ofIssuers
+	stamp     fsm.AccessStamp // of the view that gave ofIssuers
 }
 
 // Find returns what an up-to-date view has. It visits all keys only once for each feature level:

@@ -134,7 +134,7 @@ func addCertificate(c *kms.Call, r *record.Record[certificateBody]) error {
 	if len(others) >= MaxCertificates {
 		return ErrTooMany.WithDetail("the adapter has %d certificates, and cannot have more", len(others))
 	}
-	lockout, err := c.View().Lockout()
+	lockout, err := c.View().StoredLockout()
 	if err != nil {
 		return err
 	}

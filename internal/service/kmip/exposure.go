@@ -22,7 +22,7 @@ func ExposedObject(stored fsm.VaultRecord, lockout fsm.Lockout) (description str
 // stampOfNewObjects returns the stamp of the lockout if the intruder can reach a new object neither
 // with the root key nor as a client. Otherwise it returns zero.
 func stampOfNewObjects(view *fsm.View, adapter fsm.ID, root fsm.KeyVersion) (fsm.ID, error) {
-	lockout, err := view.Lockout()
+	lockout, err := view.StoredLockout()
 	if err != nil || lockout.Exposes(root) {
 		return fsm.ID{}, err
 	}
