@@ -210,6 +210,25 @@ func TestALostIndexDoesNotMakeARescueTheNewest(t *testing.T) {
 	require.Equal(t, []string{"key root-c"}, listed(got.Expected.Taken))
 }
 
+func TestHolesInTheMarksOfALockout(t *testing.T) {
+	t.Parallel()
+	h := newHistory(t)
+	var lost fsm.APIKeyRecord
+	for range 70 {
+		lost, _ = h.NewAPIKey(fsm.Grant{Role: "Reader"})
+	}
+	h.Submit(order.Rotate, func(o *order.Order) { o.RetiredKey = order.AfterBreakIn })
+	h.AdvanceTo(fsm.StateComplete)
+	for _, prefix := range []string{recordKey("X", lost.ID), recordKey("i", lost.ID), "6"} {
+		state := h.salvage(disk{store: h.storeWithout(prefix)})
+		h.take(state)
+		view := viewOf(t, state)
+		count := len(must(view.APIKeys()))
+		require.Len(t, must(view.Lockout()).APIKeys, count)
+		require.Len(t, must(view.AccessPage(fsm.AccessScope{All: true}, fsm.AccessQuery{Kind: fsm.AccessAPIKeys})).Items, count)
+	}
+}
+
 func TestHolesAfterABreakIn(t *testing.T) {
 	t.Parallel()
 	h := newHistory(t)
