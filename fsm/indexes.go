@@ -12,8 +12,11 @@ import (
 type indexID uint8
 
 const (
-	indexOfKeys    indexID = 1
-	indexOfRecords indexID = 2
+	indexOfKeys     indexID = 1
+	indexOfRecords  indexID = 2
+	indexOfAPIKeys  indexID = 3
+	indexOfSignIns  indexID = 4
+	indexOfSessions indexID = 5
 )
 
 // onlineIndexes describes the indexes that a running cluster builds after an upgrade. To add one:
@@ -29,6 +32,12 @@ var onlineIndexes = [...]onlineIndex{
 		prefixes: []byte{prefixListCount, prefixList}, add: decoding((*tx).addToLists)},
 	indexOfRecords: {name: "records of services", level: IndexLevel, records: prefixVaultRecord,
 		prefixes: []byte{prefixRecordList}, add: decoding((*tx).addToRecordLists)},
+	indexOfAPIKeys: {name: "API keys", level: IndexLevel, records: prefixAPIKey,
+		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
+	indexOfSignIns: {name: "sign-in rules", level: IndexLevel, records: prefixSignIn,
+		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
+	indexOfSessions: {name: "sessions", level: IndexLevel, records: prefixKnownToken,
+		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
 }
 
 // onlineIndex is a row of onlineIndexes.
