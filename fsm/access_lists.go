@@ -68,18 +68,20 @@ func (q AccessQuery) parse() (from string, limit int, _ error) {
 		return "", maxAccessReads, nil
 	case q.Cursor == "start":
 		return "", limit, nil
-	case err != nil || len(q.Cursor) > maxAccessText || !bytes.HasPrefix(after, []byte{q.cursorMark()}):
+	case err != nil || len(q.Cursor) > maxAccessText || len(after) == 0 || q.cursorAfter(string(after[1:])) != q.Cursor:
 		return "", 0, AccessQueryError("cursor must be start, or the nextCursor of an earlier page of this list")
 	}
 	return string(after[1:]) + "\x00", limit, nil
 }
 
-// cursorMark is the first byte of a cursor. It tells lists with different positions apart.
-func (q AccessQuery) cursorMark() byte {
+// cursorAfter returns the cursor of the page that follows a position. Its first byte tells lists
+// with different positions apart.
+func (q AccessQuery) cursorAfter(position string) string {
+	mark := byte(q.Kind)
 	if q.Managers {
-		return byte(groupManagers)
+		mark = byte(groupManagers)
 	}
-	return byte(q.Kind)
+	return base64.RawURLEncoding.EncodeToString(append([]byte{mark}, position...))
 }
 
 // HasAccessIndex reports whether the index of API keys, rules, issuers and sessions is complete.
@@ -268,7 +270,7 @@ func (v *View) AccessPage(s AccessScope, q AccessQuery) (page AccessPage, _ erro
 	}
 	for n, c := range found {
 		if n == reads || len(page.Items) == limit {
-			page.Next = base64.RawURLEncoding.EncodeToString(append([]byte{q.cursorMark()}, found[n-1].position...))
+			page.Next = q.cursorAfter(found[n-1].position)
 			break
 		}
 		if i, ok := v.itemOfPage(r, q, c); ok {

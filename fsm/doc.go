@@ -17,7 +17,8 @@
 //     keys, and key_list.go reads it.
 //   - Records of services: records.go and record_*.go serve all kinds. What is special to one
 //     service is in vaults.go, ep11.go, kmip.go or key_rings.go. No other file names a kind.
-//   - Access: api_keys.go, bearer_tokens.go, sign_in.go and revocations.go.
+//   - Access: api_keys.go, bearer_tokens.go, sign_in.go and revocations.go. access_*.go has their
+//     index and lists.
 //   - The cluster: cluster.go with the feature levels, units.go and notifications.go.
 //   - Orders: order.go accepts one, statement.go collects its evidence, and rotation.go takes its
 //     steps. rewrap.go and table.go store the keys under the new master key.

@@ -152,7 +152,7 @@ func (r *Salvaged) patch(committed uint64) {
 			r.put(keyLostTerms, termMark{})
 		}
 		r.CanApply = isExact && hasCluster
-		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn,
+		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn, prefixAccessList,
 			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine, prefixSites) ||
 			r.hasHoleIn(slices.DeleteFunc(indexPrefixes(), func(p byte) bool { return p == prefixList })...) // no command reads those entries
 		r.patchOrders()

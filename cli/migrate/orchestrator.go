@@ -45,6 +45,7 @@ type orchestratorMove struct {
 	kms *kmsMove
 	to  *client.KMS
 
+	hasRoles map[string]bool   // by key ring; nil until hasOwnRoles has read the API keys
 	here     map[shelf][]client.Entry
 	isLocked map[string]bool   // by the id here, see blueprint.isLocked
 	vaultIDs map[string]string // of the copies, by the old ids
@@ -203,12 +204,19 @@ func (m *orchestratorMove) belongsToOthers(ctx context.Context, ring string) (bo
 
 // hasOwnRoles tells the empty key ring of a team from one that an interrupted run has made.
 func (m *orchestratorMove) hasOwnRoles(ctx context.Context, ring string) (bool, error) {
-	keys, err := m.to.APIKeys(ctx) // a sign-in rule has the roles of one of them
-	var grants []client.Grant
-	for _, k := range keys.APIKeys {
-		grants = append(grants, k.Grants...)
+	if m.hasRoles == nil {
+		keys, err := m.to.APIKeys(ctx) // a sign-in rule has the roles of one of them
+		if err != nil {
+			return false, err
+		}
+		m.hasRoles = map[string]bool{}
+		for _, k := range keys.APIKeys {
+			for _, g := range k.Grants {
+				m.hasRoles[g.KeyRing] = true
+			}
+		}
 	}
-	return slices.ContainsFunc(grants, func(g client.Grant) bool { return g.KeyRing == ring }), err
+	return m.hasRoles[ring], nil
 }
 
 func errForeignKeyRing(ring string) bulk.Reason {
