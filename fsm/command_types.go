@@ -49,7 +49,7 @@ var commandTypes = [...]commandType{
 	30: {command: &DismissNotifications{}, level: 1, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
 	31: {command: &AdvanceWebhook{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
 	32: {command: &AnnounceExpiry{}, level: 1, from: leaderOnly, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},
-	33: {command: &UpdateKey{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs, canGroup: true},
+	33: {command: &UpdateKey{}, level: 1, from: anyNode, check: timeIsNear, disk: freeDisk, sites: aChange, audit: keyIDs, canGroup: true},
 	34: {command: &UpdateInstance{}, level: 1, from: anyNode, check: timeIsNear, disk: anyDisk, sites: aChange, audit: keyIDs},
 	35: {command: &ChangeVaults{}, level: 1, from: anyNode, check: timeIsNear, disk: freeDisk, sites: aChange, audit: noIDs, canGroup: true},
 	36: {command: &ReplaceOwnKey{}, level: 2, from: anyNode, check: noCheck, disk: anyDisk, sites: noChange, audit: noIDs},

@@ -39,7 +39,7 @@ func (c *CountEncryptions) apply(t *tx) error {
 			return ErrInvalid.with("two counts for version %d of key %s", count.Version, count.Key)
 		}
 		seen[string(name)] = true
-		k, err := t.key(count.Key, 0)
+		k, err := t.sharedKey(count.Key)
 		if errors.Is(err, ErrKeyNotFound) || err == nil && k.versionIndex(count.Version) < 0 {
 			continue
 		}

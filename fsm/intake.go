@@ -118,6 +118,9 @@ func (c *TakeKey) proposedAt() Time  { return c.At }
 func (c *TakeKey) changedKeys() []ID { return []ID{c.Find.ID} }
 
 func (c *TakeKey) levelOfContent() uint32 {
+	if k := c.Find.Key; k != nil && k.Registered != (RegistrationTotals{}) {
+		return IndexLevel
+	}
 	if c.Find.Record == nil {
 		return 0
 	}

@@ -136,7 +136,7 @@ func (c *SweepPurged) apply(t *tx) error {
 		return ErrSweepLater
 	}
 	err := scanPrefix(t.from, dbKey(prefixPurged), func(key, _ []byte) (bool, error) {
-		if t.result.Count == uint64(c.Limit) {
+		if t.result.Count == uint64(c.Limit) || t.sweptRegistrations >= maxSweptRegistrations {
 			return false, nil
 		}
 		t.result.Count++
@@ -171,7 +171,7 @@ func (t *tx) sweepKey(id ID) error {
 	t.removeEncryptions(&k, removed)
 	t.storeKey(&k, &after)
 	t.remove(dbKey(prefixPurged, id[:]))
-	return errors.Join(t.removeDataKeys(&k), t.removeBlobs(k.Class, removed))
+	return errors.Join(t.removeDataKeys(&k), t.removeRegistrations(&k), t.removeBlobs(k.Class, removed))
 }
 
 // removeBlobs removes the blobs of versions. Check canSweep first.

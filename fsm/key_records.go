@@ -3,6 +3,7 @@ package fsm
 import (
 	"errors"
 	"slices"
+	"sort"
 	"time"
 )
 
@@ -128,6 +129,12 @@ func (k Key) withChange(change Change) Key {
 	return k
 }
 
+// versionIndex returns the position of a version, or -1.
 func (k *Key) versionIndex(number uint32) int {
+	at := sort.Search(len(k.Versions), func(i int) bool { return k.Versions[i].Number >= number })
+	if at < len(k.Versions) && k.Versions[at].Number == number {
+		return at
+	}
+	// The numbers ascend, but the state does not check that in a record from elsewhere.
 	return slices.IndexFunc(k.Versions, func(v KeyVersion) bool { return v.Number == number })
 }

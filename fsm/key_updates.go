@@ -50,6 +50,7 @@ type UpdateKey struct {
 	Sync          bool                   `cbor:"15,keyasint,omitempty"` // make a notification of kind KeySync
 	MinVersion    uint32                 `cbor:"16,keyasint,omitzero"`  // needs RetirementLevel
 	Transit       *TransitSettings       `cbor:"17,keyasint,omitempty"` // needs TransitLevel
+	Registered    *RegistrationChange    `cbor:"18,keyasint,omitzero"`  // needs IndexLevel
 }
 
 func (c *UpdateKey) proposedAt() Time { return c.At }
@@ -57,7 +58,11 @@ func (c *UpdateKey) proposedAt() Time { return c.At }
 func (c *UpdateKey) changedKeys() []ID { return []ID{c.Key} }
 
 func (c *UpdateKey) levelOfContent() uint32 {
-	return levelIf(c.Transit != nil, TransitLevel)
+	return max(levelIf(c.Transit != nil, TransitLevel), levelIf(c.Registered != nil, IndexLevel))
+}
+
+func (c *UpdateKey) takesDiskSpace() bool {
+	return c.Registered != nil && c.Registered.New != nil && c.Registered.Old.Revision == 0
 }
 
 func (c *UpdateKey) apply(t *tx) error {
@@ -72,6 +77,11 @@ func (c *UpdateKey) apply(t *tx) error {
 		if _, err := findKeyRing(t.from, t.control.settings, c.KeyRing); errors.Is(err, ErrNotFound) {
 			return ErrKeyRingUnknown.with("%q", c.KeyRing)
 		} else if err != nil {
+			return err
+		}
+	}
+	if c.Registered != nil {
+		if err := c.Registered.apply(t, &before); err != nil {
 			return err
 		}
 	}
@@ -120,6 +130,14 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 	if c.Authorization != nil {
 		k.DeletionAuthorization = *c.Authorization
 	}
+	c.applyRegistrations(&k)
+	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
+}
+
+func (c *UpdateKey) applyRegistrations(k *Key) {
+	if c.Registered != nil {
+		k.Registered = c.Registered.Totals
+	}
 	k.Registrations = slices.DeleteFunc(slices.Clone(k.Registrations), func(r Registration) bool { return r.Resource == c.Unregister })
 	if c.Register != nil {
 		if i := k.RegistrationIndex(c.Register.Resource); i >= 0 {
@@ -128,7 +146,6 @@ func (c *UpdateKey) ApplyTo(k Key) (Key, error) {
 			k.Registrations = append(k.Registrations, *c.Register)
 		}
 	}
-	return k.withChange(Change{At: c.At, By: c.By, Request: c.Request}), nil
 }
 
 // without returns a copy of list without these texts.
@@ -136,7 +153,7 @@ func without(list []string, texts ...string) []string {
 	return slices.DeleteFunc(slices.Clone(list), func(text string) bool { return slices.Contains(texts, text) })
 }
 
-// RegistrationIndex returns the position of the registration of a resource, or -1.
+// RegistrationIndex returns the position of a resource in Registrations, or -1.
 func (k *Key) RegistrationIndex(resource string) int {
 	return slices.IndexFunc(k.Registrations, func(r Registration) bool { return r.Resource == resource })
 }
@@ -228,7 +245,7 @@ func policyAndRegistrationEntries(k *Key) (entries []indexEntry) {
 	if period := Time(k.Metadata.Transit.RotationSeconds) * 1e9; period != 0 && k.State == KeyActive {
 		schedule(0, k.PeriodBegins()+period) // due 0 months after that time
 	}
-	if len(k.Registrations) > 0 && k.State != KeyDestroyed {
+	if all, _ := k.RegistrationCounts(); all > 0 && k.State != KeyDestroyed {
 		entries = append(entries, indexEntry{dbKey(prefixRegistered, k.ID[:]), []byte{}})
 	}
 	return entries

@@ -279,7 +279,7 @@ func (c *AddKeyVersion) apply(t *tx) error {
 		return err
 	}
 	t.result.BlobNumber = version.BlobNumber
-	return t.changeKey(&before, &k)
+	return cmp.Or(t.noteFullKey(&k, c.At), t.changeKey(&before, &k))
 }
 
 // ApplyTo returns the record with the new material.

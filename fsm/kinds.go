@@ -30,12 +30,14 @@ const (
 
 	KindKeyRing RecordKind = 13 // see KeyRingSettings
 	KindMount   RecordKind = 14 // of the transit interface
+
+	KindRegistration RecordKind = 15 // of a resource with a KMS key
 )
 
 // recordKinds describes all kinds of records. A new kind needs only the next number, a name and a
 // level:
 //
-//	15: {name: "note", level: 13},
+//	16: {name: "note", level: 13},
 //
 // The state then assumes that such a record has key material. Backups, increments and rescues keep
 // its newest revision, and it gets a new tag after a break-in. An intake, and a node that sets keys
@@ -78,6 +80,10 @@ var recordKinds = [math.MaxUint8 + 1]kindRow{
 	// Package kms, and key_rings.go. Roles name a key ring, so its record gives access.
 	KindKeyRing: {name: "key ring", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
 	KindMount:   {name: "mount", level: IndexLevel, rescue: onlyIfSure, isSetting: true},
+
+	// Package internal/service/core, and registrations.go. UpdateKey writes these records.
+	KindRegistration: {name: "registration", level: IndexLevel, sealing: noSealing, rescue: asCreated,
+		hasNoSecrets: true, checkIsMissed: checkRegistrationIsMissed},
 }
 
 // kindRow is a row of recordKinds. All columns after level are optional.
@@ -102,6 +108,7 @@ type kindRow struct {
 	isKnownByName  bool   // the cluster makes it by itself, and each history with another id
 	isReadOften    bool   // every call of a client reads the same record
 	isSetting      bool   // it is a part of the settings of the instance, see UpdateInstance.Put
+	hasNoSecrets   bool   // a change causes no clean-up
 
 	// hasValidFields checks RootKey, RootVersion and Terms. nil: they must be empty.
 	hasValidFields func(*VaultRecord) bool
@@ -112,6 +119,9 @@ type kindRow struct {
 	createKey func(*tx, *VaultRecord, *CreateKey) error
 	// checkIntake checks the state before an intake adds the record. It may be nil.
 	checkIntake func(*tx, *TakeKey) error
+	// checkIsMissed is for records that a key counts. It returns ErrKeyState if the key has all of
+	// them, so that a rescue must not add this one, and ErrKeyNotFound without the key. It may be nil.
+	checkIsMissed func(reader, *VaultRecord) error
 	// newKeys returns how many keys without a blob a change adds, for View.NewKeys. nil:
 	// countEachChange if the kind is rescued withChanges, or else none.
 	newKeys func(*tx, recordChange) int
@@ -226,5 +236,6 @@ func (k RecordKind) Traits() recordkind.Traits {
 		Parent: uint8(row.parent), HasKey: row.key != noKey, OwnsKEK: k.ownsKEK(),
 		IsSealedByParent: k.isSealedByParent(), NeedsRecordKey: k.needsRecordKey(),
 		HasMaterial: k.hasMaterial(), IsKnownByName: row.isKnownByName, IsReadOften: row.isReadOften,
+		IsCounted: row.checkIsMissed != nil,
 	}
 }

@@ -57,7 +57,7 @@ func (r *VaultRecord) kmipIndexKeys() (keys [][]byte) {
 // checkRootKey returns ErrRecordChanged unless calls can still use the version of the root key that
 // a record needs.
 func (t *tx) checkRootKey(r *VaultRecord) error {
-	k, err := t.key(r.RootKey, 0)
+	k, err := t.sharedKey(r.RootKey)
 	if err != nil && !errors.Is(err, ErrKeyNotFound) {
 		return err
 	}

@@ -63,12 +63,14 @@ const (
 	SiteLinkDown          NotificationKind = 23 // see NoteSiteLink
 	SiteLinkUp            NotificationKind = 24
 	SitePolicyWeakened    NotificationKind = 25 // a takeover can lose more than before
+	KeyFull               NotificationKind = 26 // see noteFullKey. Keys has the number of versions
 )
 
 var notificationNames = [...]string{"none", "rotation-started", "rewrap-started", "rewrap-complete", "rotation-complete", "rotation-cancelled",
 	"rotation-blocked", "key-undecryptable", "unit-down", "unit-up", "unit-fenced", "certificate-expiring", "ca-expiring", "key-sync",
 	"cleanup-complete", "standing-order-started", "standing-order-ended", "standing-rotation-stuck",
-	"rotation-stalled", "rotation-waiting", "key-wearing", "signatures-needed", "proposal-ended", "site-link-down", "site-link-up", "site-policy-weakened"}
+	"rotation-stalled", "rotation-waiting", "key-wearing", "signatures-needed", "proposal-ended", "site-link-down", "site-link-up", "site-policy-weakened",
+	"key-full"}
 
 func (k NotificationKind) String() string {
 	if int(k) < len(notificationNames) {

@@ -7,7 +7,7 @@ import (
 )
 
 // MaxCachedSize is the size in bytes of the largest record that views keep in memory after they
-// have decoded it.
+// have decoded it. Larger records of keys have a cache of their own.
 const MaxCachedSize = 2048
 
 // recordSlots is how many such records there are at most.
@@ -24,6 +24,7 @@ type recordCache struct {
 	slots         [recordSlots]cacheSlot
 	prefixChanged [256]atomic.Uint64 // the index of the last command that changed a range of keys, by their first byte
 	access        *accessChanges
+	large         largeKeyCache
 }
 
 type cacheSlot struct {
@@ -38,7 +39,7 @@ type cachedRecord struct {
 }
 
 func newRecordCache() *recordCache {
-	return &recordCache{seed: maphash.MakeSeed(), access: new(accessChanges)}
+	return &recordCache{seed: maphash.MakeSeed(), access: new(accessChanges), large: largeKeyCache{byID: map[ID]*largeKey{}}}
 }
 
 func (c *recordCache) slot(key []byte) *cacheSlot {
@@ -47,8 +48,10 @@ func (c *recordCache) slot(key []byte) *cacheSlot {
 
 // noteChange notes that the command at index changes key.
 func (c *recordCache) noteChange(key []byte, index uint64) {
-	c.slot(key).changed.Store(index)
 	c.access.note(key, index)
+	if c.slot(key).changed.Store(index); key[0] == prefixKey {
+		c.large.forget(idAtEnd(key))
+	}
 }
 
 // noteRangeChange notes that the command at index may change every key that begins with prefix.

@@ -167,7 +167,7 @@ func (c *ChangeVaults) put(t *tx, after *VaultRecord, isFirst bool, deleted map[
 // storeRecord stores a record and updates the indexes. For a new record, before is empty.
 func (t *tx) storeRecord(before, after *VaultRecord) {
 	isNew := before.Revision == 0
-	if !isNew && !after.Kind.row().isBookkeeping { // the old body may have a key or credentials
+	if row := after.Kind.row(); !isNew && !row.isBookkeeping && !row.hasNoSecrets { // the old body may have a key or credentials
 		t.requestCleanup()
 	}
 	old, current := before.indexKeys(), after.indexKeys()
@@ -230,7 +230,11 @@ func (t *tx) removeRecord(r *VaultRecord, by Change) error {
 	if t.tracksEntryOf(r) {
 		t.remove(dbKey(prefixRecordEntry, r.ID[:]))
 	}
-	t.remove(dbKey(prefixVaultRecord, r.ID[:]))
+	if key := dbKey(prefixVaultRecord, r.ID[:]); r.Kind.row().hasNoSecrets {
+		t.removeWithoutCleanup(key)
+	} else {
+		t.remove(key)
+	}
 	t.countObject(r, &VaultRecord{})
 	t.updateRecordLists(r.ID, r, &VaultRecord{})
 	return t.purgeOwnedKey(r.ID, r.Kind.row().key.class(), by)

@@ -188,6 +188,8 @@ func subjectsOf(command Command) (keys [][]byte) {
 		for _, r := range slices.Concat(c.Delete, c.Expect) {
 			add(prefixVaultRecord, r.ID)
 		}
+	case *UpdateKey:
+		keys = append(keys, subjectsOf(c.Registered.asRecords())...)
 	case *TakeKey:
 		keys = append(append(keys, dbKey(prefixLastTaken)), subjectsOf(c.asPut())...)
 	case *UpdateInstance:
@@ -211,6 +213,8 @@ func materialIn(command Command) (found []FoundKey) {
 			found = append(found, c.found())
 		}
 		return found
+	case *UpdateKey:
+		return c.Registered.asRecords().foundKeys()
 	case *UpdateInstance:
 		return append(materialIn(c.TokenKey), materialIn(c.WrappingKey)...)
 	case *ReplaceOwnKey:
@@ -259,7 +263,14 @@ func (m *filler) fillFromCommand(c Command, isAccepted bool) {
 // They keep the tags of the command.
 func (m *filler) redo(command Command) {
 	switch c := command.(type) {
-	case *UpdateKey, *AddKeyVersion, *DeleteKey, *PurgeKey, *RestoreKey, *TrimKey:
+	case *UpdateKey:
+		m.redoKey(c)
+		records := c.Registered.asRecords()
+		for _, r := range records.Put { // a resource can register again
+			delete(m.deleted, r.ID)
+		}
+		m.redoRecords(records)
+	case *AddKeyVersion, *DeleteKey, *PurgeKey, *RestoreKey, *TrimKey:
 		m.redoKey(c.(KeyCommand))
 	case *ChangeVaults:
 		m.redoRecords(c)

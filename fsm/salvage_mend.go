@@ -77,6 +77,7 @@ func (s *Store) MendSalvaged(with Mending) ([]salvage.Finding, error) {
 		m.cluster.KeyCounts[h.Class-1]--
 	}
 	m.removeUnusableRecords()
+	m.settleRegistrations()
 	m.removeUnusableAccess()
 	m.countDataKeys(m.indexKeys())
 	m.indexRecords()

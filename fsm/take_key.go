@@ -102,6 +102,9 @@ func (t *tx) take(f FoundKey, taker KeyTaker) error {
 	if len(k.AvailableVersions()) < len(k.Versions) {
 		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, AuthorityLevel)
 	}
+	if k.Registered != (RegistrationTotals{}) {
+		t.mutableCluster().FeatureLevel = max(t.control.cluster.FeatureLevel, IndexLevel)
+	}
 	t.startBridgeUse(&k)
 	t.storeKey(&Key{}, &k)
 	return nil
@@ -204,6 +207,11 @@ func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 			return err
 		} else if !found {
 			return ErrRecordChanged.with("it needs record %s, which is missing", id)
+		}
+	}
+	if check := r.Kind.row().checkIsMissed; check != nil {
+		if err := check(t.from, r); err != nil {
+			return err
 		}
 	}
 	if err := t.checkKeyVersion(r); err != nil {

@@ -97,3 +97,22 @@ func (v *View) KeysWithEndedTrims(now Time, f func(ID) bool) error {
 		return f(idAtEnd(key)), nil
 	})
 }
+
+// maxVersions is how many versions package kms lets a key have, besides as many trimmed ones.
+const maxVersions = 2000
+
+// noteFullKey makes a notification if a key that rotates by itself has just got its last possible
+// version. It makes one a day for a key, and 100 in all, so that they do not replace all others.
+func (t *tx) noteFullKey(k *Key, at Time) error {
+	isFull := len(k.AvailableVersions()) >= maxVersions || len(k.Versions) >= 2*maxVersions
+	rotates := k.Metadata.Policies.Rotation.Enabled || k.Metadata.Transit.RotationSeconds != 0
+	if !isFull || !rotates || t.control.cluster.FeatureLevel < IndexLevel {
+		return nil
+	}
+	all, err := getRecords[Notification](t.from, dbKey(prefixNotification))
+	recent := slices.DeleteFunc(all, func(n Notification) bool { return n.Kind != KeyFull || at-n.At >= day })
+	if len(recent) < MaxNotifications/10 && !slices.ContainsFunc(recent, func(n Notification) bool { return n.Key == k.ID }) {
+		t.addNotification(Notification{At: at, Kind: KeyFull, Key: k.ID, Keys: uint64(len(k.Versions))})
+	}
+	return err
+}

@@ -25,6 +25,7 @@ type tx struct {
 	err                             error                                // an error of put or of the cutover, which stops the node
 
 	enteredRings []string // see noteEntry
+	sweptRegistrations int // see removeRegistrations
 
 	lookup        keyLookup
 	checkedCaller string // the last caller whose API key checkCaller found
@@ -128,6 +129,10 @@ func (t *tx) remove(key []byte) {
 	if slices.Contains(secretPrefixes, key[0]) {
 		t.requestCleanup()
 	}
+	t.removeWithoutCleanup(key)
+}
+
+func (t *tx) removeWithoutCleanup(key []byte) {
 	t.addOp(key, func(b *pebble.Batch) error { return b.Delete(key, nil) })
 }
 

@@ -264,7 +264,7 @@ type Key struct {
 
 	DisabledAt            Time                  `cbor:"14,keyasint,omitempty"` // when the key got state KeySuspended
 	DeletionAuthorization DeletionAuthorization `cbor:"15,keyasint,omitzero"`
-	Registrations         []Registration        `cbor:"16,keyasint,omitempty"` // the oldest first
+	Registrations         []Registration        `cbor:"16,keyasint,omitempty"` // without a record of their own, the oldest first
 
 	// MinVersion is the number of the lowest version that calls may use; 0 or 1: they may use all.
 	MinVersion uint32 `cbor:"17,keyasint,omitzero"`
@@ -273,6 +273,8 @@ type Key struct {
 	Trimmed []KeyVersion `cbor:"18,keyasint,omitempty"`
 	// CopiedFrom is the instance of the old service that has this key too, see CopyKey; zero: none.
 	CopiedFrom ID `cbor:"19,keyasint,omitzero"`
+	// Registered describes the other registrations. It needs IndexLevel.
+	Registered RegistrationTotals `cbor:"20,keyasint,omitzero"`
 }
 
 // CurrentVersion returns the last version.

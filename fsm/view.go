@@ -250,7 +250,7 @@ func seekAnyKey(iter *pebble.Iterator, ids []ID) bool {
 
 // Key returns a key, or ErrNotFound if it does not exist or was purged.
 func (v *View) Key(id ID) (Key, error) {
-	k, err := getCached(v, dbKey(prefixKey, id[:]), asRecord[Key])
+	k, err := v.keyRecord(id)
 	if err != nil {
 		return Key{}, err
 	}

@@ -165,9 +165,15 @@ func AllowAllKeys() KeyAccess { return core.AllowAllKeys() }
 // Administrators can quarantine material that no running crypto unit can decrypt any more.
 type RestoredMaterial = core.RestoredMaterial
 
-// MaxRegistrations is the largest number of registrations of a key. They are in the key's record,
-// which every call that uses the key reads.
+// MaxRegistrations is the largest number of registrations in the record of a key. It is the limit
+// below fsm.IndexLevel, and for CopyKey.
 const MaxRegistrations = core.MaxRegistrations
+
+// RegistrationLimit is the largest number of registrations of a key from fsm.IndexLevel on.
+const RegistrationLimit = core.RegistrationLimit
+
+// RegistrationPage is a part of a list of registrations.
+type RegistrationPage = core.RegistrationPage
 
 // Registration says that a root key protects a resource. A key with registrations is not deleted
 // by mistake: see Service.Delete.
@@ -184,7 +190,7 @@ const (
 	MaxStandardPayload = core.MaxStandardPayload // bytes of a standard key, and of a plaintext to wrap
 	MaxAliases         = core.MaxAliases         // aliases of a key
 	MaxTags            = core.MaxTags            // tags of a key
-	MaxVersions        = core.MaxVersions        // versions of a key. Every call that uses the key reads all of them
+	MaxVersions        = core.MaxVersions        // versions of a key, without trimmed ones
 	MaxAAD             = core.MaxAAD             // strings of additional authenticated data for one wrap
 	MaxAADLength       = core.MaxAADLength       // characters in each of these strings
 	DefaultPageSize    = core.DefaultPageSize

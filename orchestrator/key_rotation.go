@@ -35,7 +35,7 @@ func (c *call) beginRotation(k *Key) error {
 	case k.IsRotating():
 		return ErrState.WithDetail("version %d of the key %q has not reached every keystore yet: sync the key first", len(k.Versions), k.Name)
 	case len(k.Versions) >= MaxVersions:
-		return ErrTooMany.WithDetail("the key %q has %d versions, and cannot have more", k.Name, MaxVersions)
+		return ErrTooMany.WithDetail("the key %q has %d versions, and cannot have more: create a new key, and move your programs to it", k.Name, MaxVersions)
 	}
 	for i := range k.Copies {
 		if held := &k.Copies[i]; !held.NeedsSync { // a difference holds up the rotation

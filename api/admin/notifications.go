@@ -138,7 +138,7 @@ func severity(kind fsm.NotificationKind) string {
 	switch kind { //nolint:exhaustive // all others only inform
 	case fsm.RotationBlocked:
 		return "error"
-	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.CertificateExpiring, fsm.CAExpiring,
+	case fsm.RotationCancelled, fsm.KeyUndecryptable, fsm.UnitDown, fsm.UnitFenced, fsm.KeyWearing, fsm.KeyFull, fsm.CertificateExpiring, fsm.CAExpiring,
 		fsm.RotationStalled, fsm.ProposalEnded, fsm.StandingOrderEnded, fsm.StandingRotationStuck, fsm.SiteLinkDown, fsm.SitePolicyWeakened:
 		return "warning"
 	}
@@ -203,6 +203,9 @@ func notificationText(n fsm.Notification, o notifiedOrder) string {
 		return strings.ToUpper(text[:1]) + text[1:]
 	case fsm.CleanupComplete:
 		return cleanupText(n)
+	case fsm.KeyFull:
+		return fmt.Sprintf("Key %s has %d versions and cannot have more, so its automatic rotation has stopped. "+
+			"`tumbler kms key show %[1]s` says how to make room", n.Key, n.Keys)
 	case fsm.KeyWearing:
 		return fmt.Sprintf("A version of key %s has made %d%% of the transit encryptions that are safe. "+
 			"Run `tumbler kms key rotate %[1]s`, and make sure that no program asks for the old key_version",

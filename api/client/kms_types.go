@@ -50,6 +50,13 @@ type Key struct {
 	Transit *TransitSettings `json:"transit,omitempty"` // nil: the key has none
 
 	CopiedFrom string `json:"copiedFrom,omitempty"` // id of the old service's instance, see KMS.CopyKey
+
+	// Nodes of earlier releases do not send the next two: see KMS.CountRegistrations.
+	RegistrationCount       int `json:"registrationCount,omitempty"`
+	PreventingRegistrations int `json:"preventingRegistrations,omitempty"` // those that prevent the key's deletion
+
+	// VersionLimit says what to do if the key has too many versions for a rotation.
+	VersionLimit string `json:"versionLimit,omitempty"`
 }
 
 // KeyVersion is one version of a key. Rotating a root key adds one.

@@ -1,7 +1,10 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"iter"
 	"net/http"
 	"strconv"
 	"time"
@@ -37,7 +40,74 @@ type RegistrationOptions struct {
 
 // Registrations returns one page of registrations, and how many are on all pages together.
 func (k *KMS) Registrations(ctx context.Context, o RegistrationOptions) (page []Registration, total int, err error) {
-	r := request{path: "/keys/registrations", query: ListOptions{Limit: o.Limit, Offset: o.Offset}.query()}
+	return listPage[Registration](ctx, k, o.request(), true)
+}
+
+// AllRegistrations returns all registrations that o selects. It ignores o.Offset, and reads o.Limit
+// of them with each call. An error ends the sequence. With nodes of earlier releases it uses offsets,
+// so it can then miss or repeat registrations while others are changed.
+func (k *KMS) AllRegistrations(ctx context.Context, o RegistrationOptions) iter.Seq2[Registration, error] {
+	o.Limit, o.Offset = cmp.Or(max(o.Limit, 0), defaultPageSize), 0
+	return func(yield func(Registration, error) bool) {
+		for cursor, hasCursors, byOffset := firstCursor, true, o; cursor != ""; {
+			var page []Registration
+			var err error
+			if hasCursors {
+				page, cursor, hasCursors, err = k.registrationsAt(ctx, o, cursor)
+			} else if page, _, err = listPage[Registration](ctx, k, byOffset.request(), false); len(page) < o.Limit {
+				cursor = ""
+			}
+			if byOffset.Offset += len(page); err != nil {
+				yield(Registration{}, err)
+				return
+			}
+			for _, r := range page {
+				if !yield(r, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// registrationsAt returns the page at a cursor. If the node has no cursors, the first page is empty.
+func (k *KMS) registrationsAt(ctx context.Context, o RegistrationOptions, cursor string) (page []Registration, next string, hasCursors bool, err error) {
+	var answer collection[Registration]
+	r := o.request()
+	r.query.Set("cursor", cursor)
+	switch err = k.call(ctx, r, nil, &answer); {
+	case err != nil && !HasReason(err, reasonBadQuery):
+	case !answer.Metadata.HasCursors && cursor == firstCursor:
+		return nil, cursor, false, nil
+	case !answer.Metadata.HasCursors || answer.Metadata.NextCursor == cursor:
+		err = errors.New("a node could not continue the list of registrations: try again, with one node while the cluster is upgraded")
+	}
+	return answer.Resources, answer.Metadata.NextCursor, true, err
+}
+
+// CountRegistrations sets the numbers of registrations in keys that a node of an earlier release has
+// returned. It reports false if they may be too low, since it counts only 5,000 registrations.
+func (k *KMS) CountRegistrations(ctx context.Context, keys []Key) (isComplete bool, err error) {
+	o := RegistrationOptions{Limit: 1}
+	if _, _, isNew, err := k.registrationsAt(ctx, o, firstCursor); err != nil || isNew {
+		return true, err
+	}
+	o.Limit = maxPageSize
+	page, total, err := k.Registrations(ctx, o)
+	all, preventing := map[string]int{}, map[string]int{}
+	for _, r := range page {
+		if all[r.KeyID]++; r.PreventKeyDeletion {
+			preventing[r.KeyID]++
+		}
+	}
+	for i, key := range keys {
+		keys[i].RegistrationCount, keys[i].PreventingRegistrations = all[key.ID], preventing[key.ID]
+	}
+	return len(page) >= total, err
+}
+
+func (o RegistrationOptions) request() request {
+	r := request{method: http.MethodGet, path: "/keys/registrations", query: ListOptions{Limit: o.Limit, Offset: o.Offset}.query()}
 	if o.Key != "" {
 		r.path = keyPath(o.Key, "registrations")
 	}
@@ -47,7 +117,7 @@ func (k *KMS) Registrations(ctx context.Context, o RegistrationOptions) (page []
 	if o.PreventKeyDeletion != nil {
 		r.query.Set("preventKeyDeletion", strconv.FormatBool(*o.PreventKeyDeletion))
 	}
-	return listPage[Registration](ctx, k, r, true)
+	return r
 }
 
 // CreateRegistration registers a resource with a root key. The key can then be deleted only with

@@ -26,7 +26,8 @@ type keyPage struct {
 	ReloadAfter   int     // seconds after which the main action becomes possible; 0: it does not wait
 	Aliases       []alias
 	Registrations []registration
-	Rotation      string // what the rotation policy does
+	Registered    foundRegistrations // the search and the links for Registrations
+	Rotation      string             // what the rotation policy does
 	Versions      []keyVersion
 	Older         int    // number of older versions that the page does not show
 	Managed       string // URL of the managed key of which this key is a copy; "": none
@@ -69,11 +70,15 @@ func (s *Server) showKey(w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
+	registered, err := s.findRegistrations(r, r.PathValue("key"))
+	if err != nil {
+		return err
+	}
 	k, err := s.Service.Metadata(r.Context(), r.caller, r.PathValue("key"))
 	if err != nil {
 		return err
 	}
-	p := keyPage{Older: total - len(versions), Managed: managedKeyURL(k)}
+	p := keyPage{Older: total - len(versions), Managed: managedKeyURL(k), Registered: registered}
 	if p.formPage, err = s.newFormPage(r, "keys", k.Metadata.Name); err != nil {
 		return err
 	}
@@ -131,7 +136,7 @@ func describeKey(k kms.Key, now time.Time) heading {
 }
 
 func (s *Server) lastCalls(key string) (out []keyCall) {
-	calls, err := s.Audit.RecentCalls(key, callsShown, string(kms.ActionMetadata), string(kms.ActionVersions))
+	calls, err := s.Audit.RecentCalls(key, callsShown, string(kms.ActionMetadata), string(kms.ActionVersions), string(kms.ActionListRegistrations))
 	if err != nil {
 		s.Logger.Warn("cannot read the last calls from the audit log", "error", err) // the page is useful without them
 	}
@@ -165,7 +170,7 @@ func (p *keyPage) addActions() {
 	} else if k.Metadata.Policies.DualAuthDelete.Enabled {
 		p.Actions = append(p.Actions, p.add("set-for-deletion", ""))
 	}
-	resources := when(len(k.Registrations) > 0, theme.Words(uint64(len(k.Registrations)), "registered resource"))
+	resources := when(k.RegistrationCount > 0, theme.Words(uint64(k.RegistrationCount), "registered resource"))
 	p.Actions = append(p.Actions, p.add("delete", p.Key.CannotDelete, "resources", resources))
 }
 
@@ -221,11 +226,11 @@ func monthsOf(p kms.KeyPolicies) int {
 }
 
 func (p *keyPage) addRegistrations() {
-	for _, r := range p.key.Registrations {
+	for _, r := range p.Registered.Registrations {
 		p.Registrations = append(p.Registrations, registration{r, r.KeyVersion.ID != p.key.Version.ID, p.add("unregister", "", "resource", r.Resource).about(r.Resource)})
 	}
-	n := len(p.Registrations)
-	p.add("register", cmp.Or(p.ifDeleted(), when(n >= kms.MaxRegistrations, fmt.Sprintf("A key can have %d registrations. Remove one first.", n))))
+	n := p.key.RegistrationCount
+	p.add("register", cmp.Or(p.ifDeleted(), when(n >= kms.RegistrationLimit, fmt.Sprintf("A key can have %d registrations. Remove one first.", n))))
 	if n > 0 {
 		p.add("sync", "")
 	}

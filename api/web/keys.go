@@ -52,6 +52,8 @@ func newKeyRow(k kms.Key, o client.Overview, now time.Time) keyRow {
 		out.Type, out.CannotRotate = "Standard key", "Only root keys can be rotated."
 	case k.State != kms.Active:
 		out.CannotRotate = "Only an active key can be rotated."
+	case k.VersionLimit != "":
+		out.CannotRotate = theme.Sentence(k.VersionLimit) + "."
 	case k.Metadata.Transit.Imported && !k.Metadata.Transit.AllowRotation:
 		out.CannotRotate = "This key gets its versions through import_version, with a Vault client."
 	}
@@ -63,7 +65,7 @@ func deletionObstacle(k kms.Key) string {
 	switch {
 	case k.Metadata.Transit.DeletionForbidden:
 		return "The key does not allow deletion. Set deletion_allowed with a Vault client first."
-	case slices.ContainsFunc(k.Registrations, func(r kms.Registration) bool { return r.PreventKeyDeletion }):
+	case k.PreventingRegistrations > 0:
 		return "A registration prevents the deletion. Remove it first."
 	case k.Metadata.Policies.DualAuthDelete.Enabled && k.Authorization == nil:
 		return "One user must first set the key for deletion. Another one can then delete it."

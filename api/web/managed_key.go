@@ -129,7 +129,7 @@ func (p *vaultPage) addManagedKeyActions() {
 	var (
 		sync   = p.addFor(&k.Entry, "sync-managed", when(len(k.Copies) == 0, "No keystore has the key."))
 		rotate = p.addFor(&k.Entry, "rotate-managed", cmp.Or(notActive, when(k.IsRotating(), "The last rotation has not reached every keystore. Sync the key first."),
-			when(len(k.Versions) >= orchestrator.MaxVersions, "The key has reached its version limit.")))
+			when(len(k.Versions) >= orchestrator.MaxVersions, "The key has reached its version limit. Create a new key, and move your programs to it.")))
 		activate   = p.addFor(&k.Entry, "activate", cmp.Or(destroyed, when(isActive, "The key is active.")))
 		deactivate = p.addFor(&k.Entry, "deactivate", notActive)
 		align      = p.addFor(&k.Entry, "align", destroyed)

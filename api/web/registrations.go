@@ -15,32 +15,48 @@ const registrationsPerPage = 25
 // registrationsPage lists the registrations of all keys. The page of a key changes them.
 type registrationsPage struct {
 	*formPage
+	foundRegistrations
+}
+
+type foundRegistrations struct {
 	Search        string
 	Registrations []kms.Registration
 	pager
 }
 
-func (s *Server) showRegistrations(w http.ResponseWriter, r *request) error {
-	p := registrationsPage{Search: strings.TrimSpace(r.URL.Query().Get("q"))}
-	offset, err := strconv.Atoi(cmp.Or(r.URL.Query().Get("offset"), "0"))
+// findRegistrations returns the registrations that the address of a page asks for: those of one key,
+// or with "" those of all keys.
+func (s *Server) findRegistrations(r *request, key string) (found foundRegistrations, _ error) {
+	query := r.URL.Query()
+	found.Search = strings.TrimSpace(query.Get("q"))
+	offset, err := strconv.Atoi(cmp.Or(query.Get("offset"), "0")) // for the bookmarks of earlier releases
 	if err != nil {
-		return errNoPage
+		return found, errNoPage
 	}
-	// One more than the page shows says whether there is a next page. To count all would read every
-	// registered key.
-	options := kms.RegistrationOptions{Limit: registrationsPerPage + 1, Offset: offset, Resource: strings.TrimSuffix(p.Search, "*") + "*"}
-	found, _, err := s.Service.Registrations(r.Context(), r.caller, "", options)
-	if err != nil {
+	page, err := s.Service.RegistrationPage(r.Context(), r.caller, key, kms.RegistrationOptions{
+		Limit: registrationsPerPage, Offset: offset, Resource: strings.TrimSuffix(found.Search, "*") + "*",
+		Cursor: when(offset == 0, cmp.Or(query.Get("cursor"), "start")),
+	})
+	path, count := r.URL.EscapedPath(), len(page.Registrations)
+	found.Registrations = page.Registrations
+	found.pager = pager{when(count > 0, theme.Sentence(theme.Words(uint64(count), "registration"))+" on this page"),
+		when(offset > 0 || query.Has("cursor"), address(path, "q", found.Search)),
+		when(page.Next != "", address(path, "q", found.Search, "cursor", page.Next))}
+	if offset > 0 && count == registrationsPerPage {
+		found.Next = address(path, "q", found.Search, "offset", strconv.Itoa(offset+count))
+	}
+	return found, err
+}
+
+func (s *Server) showRegistrations(w http.ResponseWriter, r *request) (err error) {
+	var p registrationsPage
+	if p.foundRegistrations, err = s.findRegistrations(r, ""); err != nil {
 		return err
 	}
 	if p.formPage, err = s.newFormPage(r, "registrations", "Registrations"); err != nil {
 		return err
 	}
-	p.Registrations = found[:min(len(found), registrationsPerPage)]
 	p.Headline, p.Text = "Registrations", "A registration says that a root key protects a resource, so that nobody deletes the key by mistake. "+
 		"The page of a key adds and removes them."
-	p.pager = pager{when(len(found) > 0, theme.Sentence(theme.Words(uint64(len(p.Registrations)), "registration"))+" on this page"),
-		when(offset > 0, address(registrationsPath, "q", p.Search)),
-		when(len(found) > registrationsPerPage, address(registrationsPath, "q", p.Search, "offset", strconv.Itoa(offset+registrationsPerPage)))}
 	return s.show(w, r, "registrations", p)
 }

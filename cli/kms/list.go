@@ -30,16 +30,15 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	deleted, allRegistrations := 0, 0
+	deleted, hasAllCounts := 0, true
 	if !i.Bool("all") && !i.JSON && !strings.Contains(options.Filter, "state=") && !strings.Contains(options.Filter, "deletionDate=") { // these find deleted keys
 		options.Limit, options.Offset, options.States = 1, 0, []int{client.KeyDestroyed}
 		if _, deleted, err = kms.ListAndCount(ctx, options); err != nil {
 			return err
 		}
 	}
-	var registrations []client.Registration
 	if !i.JSON && len(keys) > 0 {
-		if registrations, allRegistrations, err = kms.Registrations(ctx, client.RegistrationOptions{Limit: 5000}); err != nil {
+		if hasAllCounts, err = kms.CountRegistrations(ctx, keys); err != nil {
 			return err
 		}
 	}
@@ -49,8 +48,8 @@ func listKeys(ctx context.Context, i *command.Invocation) error {
 			t.AddRow(k.ID, k.Name, keyType(k), keyState(k.State))
 		}
 		t.Print(w)
-		printRemarks(w, keys, registrations, options.Filter)
-		if len(registrations) < allRegistrations {
+		printRemarks(w, keys, options.Filter)
+		if !hasAllCounts {
 			command.PrintLine(w, "Some registrations are not counted: see `tumbler kms registration list KEY`.")
 		}
 		paging.PrintRest(w, "key", offset, len(keys), total)
@@ -81,14 +80,10 @@ func filteredDates(k client.Key, filter string) (remarks []string) {
 
 // printRemarks prints the filtered dates, key rings, policies and registrations of those keys that
 // have any. They do not fit into the table of all keys.
-func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registration, filter string) {
+func printRemarks(w io.Writer, keys []client.Key, filter string) {
 	named := map[string]int{}
 	for _, k := range keys {
 		named[k.Name]++
-	}
-	byKey := map[string][]client.Registration{}
-	for _, r := range registrations {
-		byKey[r.KeyID] = append(byKey[r.KeyID], r)
 	}
 	t, empty := command.NewTable("NAME", "REMARKS"), true
 	for _, k := range keys {
@@ -99,7 +94,7 @@ func printRemarks(w io.Writer, keys []client.Key, registrations []client.Registr
 		if k.Transit != nil && k.Transit.Exportable {
 			remarks = append(remarks, "Exportable")
 		}
-		if count := countRegistrations(byKey[k.ID]); count != "" {
+		if count := countRegistrations(k); count != "" {
 			remarks = append(remarks, "Registrations: "+count)
 		}
 		for n, remark := range remarks {

@@ -211,7 +211,7 @@ func policyFields(k client.Key) []string {
 			authorized = "until " + formatDate(d.Expiration) + " by " + command.DashIfEmpty(d.AuthorizedBy)
 		}
 	}
-	return []string{"Rotation", rotation, "Next rotation", next, "Dual authorization", dualAuth, "Set for deletion", authorized}
+	return []string{"Rotation", rotation, "Next rotation", next, "Cannot rotate", k.VersionLimit, "Dual authorization", dualAuth, "Set for deletion", authorized}
 }
 
 func instancePolicyCommands(s command.Streams) *urfave.Command {

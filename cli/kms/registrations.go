@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"slices"
@@ -29,7 +30,7 @@ func registrationCommands(s command.Streams) *urfave.Command {
 				Usage:     "Register a resource that needs a root key",
 				ArgsUsage: "KEY CRN",
 				Description: "CRN names the resource: it has 10 segments that are separated by colons, and the first is crn. " +
-					"A key with registrations can be deleted only with --force. A key has up to 100.\n\n" +
+					"A key with registrations can be deleted only with --force. A key has up to 10,000.\n\n" +
 					"Example:\n   tumbler kms registration create orders " + crn + " --prevent-key-deletion",
 				Flags:  settings(),
 				Action: command.Action(s, createRegistration),
@@ -55,12 +56,13 @@ func registrationCommands(s command.Streams) *urfave.Command {
 				Action: command.Action(s, replaceRegistration),
 			},
 			{
-				Name:        "delete",
-				Usage:       "Delete a registration",
-				ArgsUsage:   "KEY CRN",
-				Description: "The resource and the key stay as they are.\n\nExample:\n   tumbler kms registration delete orders " + crn,
-				Flags:       flags(),
-				Action:      command.Action(s, deleteRegistration),
+				Name:      "delete",
+				Usage:     "Delete a registration",
+				ArgsUsage: "KEY CRN",
+				Description: "The resource and the key stay as they are. If a restore has lost registrations, they still guard their key: " +
+					"give the word lost as the CRN to delete those.\n\nExample:\n   tumbler kms registration delete orders " + crn,
+				Flags:  flags(),
+				Action: command.Action(s, deleteRegistration),
 			},
 		},
 	}
@@ -79,7 +81,7 @@ func createRegistration(ctx context.Context, i *command.Invocation) error {
 	crn, settings := i.Args[1], readRegistration(i)
 	err = kms.CreateRegistration(ctx, id, crn, settings)
 	if client.HasReason(err, exists) {
-		all, _, failed := kms.Registrations(ctx, client.RegistrationOptions{Key: id})
+		all, _, failed := kms.Registrations(ctx, client.RegistrationOptions{Key: id, CRN: crn})
 		if failed != nil || !slices.ContainsFunc(all, func(r client.Registration) bool { return r.ResourceCRN == crn && r.RegistrationSettings == settings }) {
 			return err
 		}
@@ -107,6 +109,25 @@ func deleteRegistration(ctx context.Context, i *command.Invocation) error {
 	return printChange(i, err, "REGISTRATION_NOT_FOUND_ERR", "The registration was deleted.", "The key has no such registration")
 }
 
+// findRegistrations is like client.KMS.Registrations. It searches all keys in short calls, since one
+// call might not get through them in time.
+func findRegistrations(ctx context.Context, kms *client.KMS, o client.RegistrationOptions) (page []client.Registration, total int, err error) {
+	if o.Key != "" || o.CRN == "" && o.PreventKeyDeletion == nil {
+		return kms.Registrations(ctx, o)
+	}
+	page, limit := []client.Registration{}, cmp.Or(o.Limit, 200)
+	o.Limit = 1000
+	for r, err := range kms.AllRegistrations(ctx, o) {
+		if err != nil {
+			return nil, 0, err
+		}
+		if total++; total > o.Offset && len(page) < limit {
+			page = append(page, r)
+		}
+	}
+	return page, total, nil
+}
+
 func listRegistrations(ctx context.Context, i *command.Invocation) error {
 	limit, offset, err := paging.Read(i)
 	if err != nil {
@@ -118,7 +139,7 @@ func listRegistrations(ctx context.Context, i *command.Invocation) error {
 	}
 	page, err := useKey(ctx, i, func(kms *client.KMS, key string) (page []client.Registration, err error) {
 		options.Key = key
-		page, total, err = kms.Registrations(ctx, options)
+		page, total, err = findRegistrations(ctx, kms, options)
 		return page, err
 	})
 	if err != nil {

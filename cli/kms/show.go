@@ -16,13 +16,20 @@ import (
 // shownKey is the result of `tumbler kms key show`.
 type shownKey struct {
 	client.Key
-	Registrations []client.Registration `json:"registrations,omitempty"`
+	Registrations []client.Registration `json:"registrations,omitempty"` // the first 200
 }
 
 func showKey(ctx context.Context, i *command.Invocation) error {
 	k, err := useKey(ctx, i, func(kms *client.KMS, key string) (k shownKey, err error) {
 		if k.Key, err = kms.Metadata(ctx, key); err == nil && !k.Extractable && k.State != client.KeyDestroyed {
 			k.Registrations, _, err = kms.Registrations(ctx, client.RegistrationOptions{Key: k.ID})
+		}
+		if k.RegistrationCount == 0 { // a node of an earlier release sends no counts
+			for _, r := range k.Registrations {
+				if k.RegistrationCount++; r.PreventKeyDeletion {
+					k.PreventingRegistrations++
+				}
+			}
 		}
 		return k, err
 	})
@@ -67,22 +74,21 @@ func showKey(ctx context.Context, i *command.Invocation) error {
 			"Created", created,
 			"Deleted", deleted,
 			"Restorable until", restorable,
-		}, transitFields(k.Transit), policyFields(k.Key), []string{"Registrations", countRegistrations(k.Registrations)})...)
+		}, transitFields(k.Transit), policyFields(k.Key), []string{"Registrations", countRegistrations(k.Key)})...)
 	})
 }
 
 // countRegistrations returns text such as "3 (1 prevents deletion)", or "" for none.
-func countRegistrations(all []client.Registration) string {
-	preventing := len(slices.DeleteFunc(slices.Clone(all), func(r client.Registration) bool { return !r.PreventKeyDeletion }))
+func countRegistrations(k client.Key) string {
 	switch {
-	case len(all) == 0:
+	case k.RegistrationCount == 0 || k.State == client.KeyDestroyed:
 		return ""
-	case preventing == 0:
-		return fmt.Sprint(len(all))
-	case preventing == 1:
-		return fmt.Sprintf("%d (1 prevents deletion)", len(all))
+	case k.PreventingRegistrations == 0:
+		return fmt.Sprint(k.RegistrationCount)
+	case k.PreventingRegistrations == 1:
+		return fmt.Sprintf("%d (1 prevents deletion)", k.RegistrationCount)
 	}
-	return fmt.Sprintf("%d (%d prevent deletion)", len(all), preventing)
+	return fmt.Sprintf("%d (%d prevent deletion)", k.RegistrationCount, k.PreventingRegistrations)
 }
 
 // printFields is command.PrintFields, but a long value continues on the next line.

@@ -12,7 +12,6 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/internal/bulk"
 	"tumbler/internal/remote/kmsclient"
-	service "tumbler/kms"
 )
 
 // copiedKey is a key that is here now, or that would be after a real run.
@@ -65,6 +64,7 @@ func (m *kmsMove) moveKey(ctx context.Context, theirs oldKey) (err error) {
 	if !want.Extractable && theirs.Imported {
 		k.Notes = append(k.Notes, "Imported there. Like every root key it has new material here, and counts as generated")
 	}
+	further := splitRegistrations(&want)
 	ours, err := m.to.Metadata(ctx, k.ID)
 	if k.WasHere = err == nil; client.HasReason(err, "KEY_NOT_FOUND_ERR") {
 		ours, err = m.create(ctx, &k, want)
@@ -77,6 +77,9 @@ func (m *kmsMove) moveKey(ctx context.Context, theirs oldKey) (err error) {
 	}
 	if k.WasHere {
 		err = m.compare(ctx, &k, want, ours)
+	}
+	if err == nil && ours.State != client.KeyDestroyed {
+		err = m.register(ctx, &k, further)
 	}
 	if err == nil && !m.result.DryRun {
 		if err = m.prove(ctx, &k, want, ours); err != nil {
@@ -126,12 +129,6 @@ func (m *kmsMove) create(ctx context.Context, k *copiedKey, want client.OldKey) 
 	}
 	if want.Extractable && len(want.Payload) == 0 {
 		return client.Key{}, errNoPayload
-	}
-	if len(want.Registrations) > service.MaxRegistrations {
-		rank := map[bool]int{true: 0, false: 1}
-		slices.SortStableFunc(want.Registrations, func(a, b client.OldRegistration) int { return rank[a.PreventKeyDeletion] - rank[b.PreventKeyDeletion] })
-		want.Registrations = want.Registrations[:service.MaxRegistrations]
-		k.Notes = append(k.Notes, fmt.Sprintf("With only %d of the registrations", service.MaxRegistrations))
 	}
 	err := m.to.CopyKey(ctx, want)
 	if client.HasReason(err, "INVALID_FIELD_ERR") {
@@ -212,15 +209,9 @@ func (m *kmsMove) compare(ctx context.Context, k *copiedKey, want client.OldKey,
 		k.Notes = append(k.Notes, "Deleted here")
 		return nil
 	}
-	var registered []client.Registration
-	if len(want.Registrations) > 0 {
-		var err error
-		if registered, _, err = m.to.Registrations(ctx, client.RegistrationOptions{Key: k.ID}); err != nil {
-			return err
-		}
-	}
-	isMissing := func(r client.OldRegistration) bool {
-		return !slices.ContainsFunc(registered, func(own client.Registration) bool { return own.ResourceCRN == r.ResourceCRN })
+	missing, err := m.missingRegistrations(ctx, k.ID, want.Registrations)
+	if err != nil {
+		return err
 	}
 	months := func(p client.KeyPolicies) int {
 		if p.Rotation == nil || !p.Rotation.Enabled {
@@ -236,7 +227,7 @@ func (m *kmsMove) compare(ctx context.Context, k *copiedKey, want client.OldKey,
 		{want.Expiration != nil && ours.Expiration == nil, "With an expiration date only there"},
 		{want.KeyRing != ours.KeyRingID, "In another key ring there"},
 		{slices.ContainsFunc(want.Aliases, func(a string) bool { return !slices.Contains(ours.Aliases, a) }), "With an alias only there. Add it by hand"},
-		{slices.ContainsFunc(want.Registrations, isMissing), "With a registration only there. Add it by hand"},
+		{len(missing) > 0, "With a registration only there. Add it by hand"},
 		{months(want.KeyPolicies) != months(ours.KeyPolicies), "With another rotation policy there"},
 		{cmp.Or(want.DualAuthDelete, &client.DualAuthPolicy{}).Enabled && !cmp.Or(ours.DualAuthDelete, &client.DualAuthPolicy{}).Enabled, "With dual authorization only there. Set it by hand"},
 	} {

@@ -33,6 +33,9 @@ type keyResource struct {
 	MinVersion     uint32                  `json:"minVersion,omitempty"` // only if versions are switched off
 	Transit        *client.TransitSettings `json:"transit,omitempty"`
 	CopiedFrom     string                  `json:"copiedFrom,omitempty"`
+	Registrations  int                     `json:"registrationCount,omitempty"`
+	Preventing     int                     `json:"preventingRegistrations,omitempty"`
+	VersionLimit   string                  `json:"versionLimit,omitempty"`
 	dates
 	*deletion
 }
@@ -164,6 +167,7 @@ func toKeyResource(k kms.Key) keyResource {
 			DeletionAllowed: !t.DeletionForbidden, RotationSeconds: t.RotationSeconds, RotationAllowed: k.Imported && !k.NeedsMaterial,
 		}
 	}
+	out.Registrations, out.Preventing, out.VersionLimit = k.RegistrationCount, k.PreventingRegistrations, k.VersionLimit
 	policies := k.Metadata.Policies
 	if policies.DualAuthDelete.Enabled {
 		out.DualAuthDelete = dualAuthState{Enabled: true, SetForDeletion: new(k.Authorization != nil)}

@@ -16,7 +16,7 @@ const (
 )
 
 // registrationParameters are the names that the query for a list of registrations may have.
-var registrationParameters = []string{"limit", "offset", "totalCount", "preventKeyDeletion", "urlEncodedResourceCRNQuery"}
+var registrationParameters = []string{"limit", "offset", "cursor", "totalCount", "preventKeyDeletion", "urlEncodedResourceCRNQuery"}
 
 // registrationFields are what a caller says about a registration.
 type registrationFields struct {
@@ -57,7 +57,7 @@ func (s *server) listRegistrations(ctx context.Context, r route.Request, _ route
 	q := r.Query
 	o := kms.RegistrationOptions{
 		Limit: q.Limit(), Offset: q.Offset(), Count: q.Flag("totalCount"), PreventKeyDeletion: q.Boolean("preventKeyDeletion"),
-		Resource: q.Values.Get("urlEncodedResourceCRNQuery"),
+		Resource: q.Values.Get("urlEncodedResourceCRNQuery"), Cursor: parseCursor(q),
 	}
 	if decoded, err := url.PathUnescape(o.Resource); err == nil && !strings.Contains(o.Resource, ":") { // some callers encode it, and their client does that again
 		o.Resource = decoded
@@ -65,8 +65,9 @@ func (s *server) listRegistrations(ctx context.Context, r route.Request, _ route
 	if q.Err != nil {
 		return route.Response{}, q.Err
 	}
-	page, total, err := s.kms.Registrations(ctx, r.Caller, r.Key(), o)
-	return route.Response{Status: http.StatusOK, Body: newRegistrationCollection(page...).withTotal(o.Count, total)}, err
+	page, err := s.kms.RegistrationPage(ctx, r.Caller, r.Key(), o)
+	body := newRegistrationCollection(page.Registrations...).withTotal(o.Count, page.Total).withCursor(o.Cursor, page.Next)
+	return route.Response{Status: http.StatusOK, Body: body}, err
 }
 
 // registrationRequest is the body of a request that creates or replaces a registration. It is nil

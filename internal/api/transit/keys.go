@@ -104,7 +104,7 @@ func answerWithKey(r route.Request, k kms.TransitKey, err error) (route.Response
 	if e := settings.Restored; e.At != 0 {
 		data["restore_info"] = fields{"time": e.At.Time().UTC(), "version": e.Version}
 	}
-	return answer(r, data, k.Warning), nil
+	return answer(r, data, k.Warning, k.VersionLimit), nil
 }
 
 func versionFields(t transitkey.Type, versions []kms.NumberedVersion) fields {

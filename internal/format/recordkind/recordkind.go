@@ -15,4 +15,5 @@ type Traits struct {
 	HasMaterial   bool // any revision of the body may have key material
 	IsKnownByName bool // each history gives the same record another id
 	IsReadOften   bool // the check of its tag is worth a place in the cache
+	IsCounted     bool // the record of a key counts these, so a deletion leaves a trace
 }

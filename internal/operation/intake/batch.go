@@ -131,7 +131,8 @@ func (it *item) deletionDoubt() string {
 // leavesNoTrace reports whether the state would not know that it has deleted the item. Each history
 // gives the subkey of a master key another id.
 func (it *item) leavesNoTrace() bool {
-	return it.Find.Record != nil && (it.Find.Key == nil || it.Find.Record.Kind.Traits().IsKnownByName)
+	r := it.Find.Record
+	return r != nil && !r.Kind.Traits().IsCounted && (it.Find.Key == nil || r.Kind.Traits().IsKnownByName)
 }
 
 // doubts returns what no crypto unit can verify, so that the administrators must decide.

@@ -200,7 +200,7 @@ func deletionDoubt(view *fsm.View, f fsm.Find, isNew bool) string {
 	switch {
 	case missing == nil && own.IsDestroyed():
 		return "it was destroyed, and is BACK: destroy it again, unless somebody has restored it"
-	case missing == nil || isNew:
+	case missing == nil || isNew || f.Record != nil && f.Record.Kind.Traits().IsCounted:
 		return ""
 	case f.Record != nil && (f.Key == nil || f.Record.Kind.Traits().IsKnownByName):
 		return "if it was deleted on purpose, it is BACK: delete it again"

@@ -421,8 +421,8 @@ func (c *call) lookupKey(idOrAlias string) (fsm.Key, error) {
 		return fsm.Key{}, TranslateError(err)
 	}
 	isRequested := isID && key.ID == id || !isID && slices.Contains(key.Metadata.Aliases, idOrAlias)
-	record := key.AuthenticatedData()
-	if err = c.checkKey(key, record, isRequested); err == nil && len(record) <= fsm.MaxCachedSize {
+	digest, isLarge := c.view.KeyDigest(&key) // the views keep large records, within a limit of bytes
+	if err = c.checkKey(key, digest, isRequested); err == nil && !isLarge {
 		c.service.keyCache.Add(strings.Clone(idOrAlias), cachedKey{key, index}) // the text may be part of a large request
 	}
 	return key, err

@@ -79,7 +79,7 @@ func (s *Service) Create(ctx context.Context, caller Caller, want NewKey) (Key, 
 	}
 	if earlier.ID != (fsm.ID{}) {
 		if key = earlier; key.Metadata.KeyRing != metadata.KeyRing { // the caller may have no role for the key any more
-			key.Metadata, key.Registrations = metadata, nil
+			key.Metadata, key.Registrations, key.Registered = metadata, nil, fsm.RegistrationTotals{}
 		} else if want.Extractable && key.State == Active {
 			payload, err = c.exportPayload(key)
 		}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"tumbler/fsm"
@@ -64,12 +63,13 @@ type destruction struct {
 // deletes material asks it first. It tells the audit log what has allowed the deletion.
 func (c *call) checkMayDestroy(key fsm.Key, d destruction) (err error) {
 	if d.below == 0 {
-		err = cmp.Or(checkDeletable(key, d.force), c.checkNoAdapter(key))
+		err = cmp.Or(c.checkDeletable(key, d.force), c.checkNoAdapter(key))
 	} else {
 		err = c.checkUnusedBelow(key, d.below)
 	}
-	if err = cmp.Or(err, c.checkDualAuthorization(key)); err == nil && d.force && len(key.Registrations) > 0 {
-		err = c.addDetail(fmt.Sprintf("with force, in spite of %d registrations", len(key.Registrations)))
+	registrations, _ := key.RegistrationCounts()
+	if err = cmp.Or(err, c.checkDualAuthorization(key)); err == nil && d.force && registrations > 0 {
+		err = c.addDetail(fmt.Sprintf("with force, in spite of %d registrations", registrations))
 	}
 	if err == nil && key.Metadata.Policies.DualAuthDelete.Enabled {
 		err = c.addDetail("set for deletion by API key " + FormatID(key.DeletionAuthorization.APIKey))
@@ -79,10 +79,8 @@ func (c *call) checkMayDestroy(key fsm.Key, d destruction) (err error) {
 
 // checkUnusedBelow returns an error if a resource or a bridge needs a version with a lower number.
 func (c *call) checkUnusedBelow(key fsm.Key, number uint32) error {
-	for _, r := range key.Registrations {
-		if slices.ContainsFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.ID == r.Version && v.Number < number }) {
-			return ErrKeyState.WithDetail("the registered resource %s uses a version below %d", r.Resource, number)
-		}
+	if err := c.checkNotRegisteredBelow(&key, number); err != nil {
+		return err
 	}
 	if use, _ := c.view.BridgeUse(key.ID); use.DataKeysBelow(number) > 0 { // the state checks it too
 		return ErrKeyState.WithDetail("data keys that the bridge has remembered need version %d", use.Versions[0].Number)
@@ -92,18 +90,12 @@ func (c *call) checkUnusedBelow(key fsm.Key, number uint32) error {
 
 // checkDeletable returns an error if the settings or the registrations of a key do not allow its
 // deletion.
-func checkDeletable(key fsm.Key, force bool) error {
+func (c *call) checkDeletable(key fsm.Key, force bool) error {
 	if key.Metadata.Transit.DeletionForbidden {
 		return ErrKeyState.WithDetail("deletion is not allowed for key %s: a Manager must first run "+
 			"`vault write transit/keys/%[1]s/config deletion_allowed=true`", FormatID(key.ID))
 	}
-	if i := slices.IndexFunc(key.Registrations, func(r fsm.Registration) bool { return r.PreventKeyDeletion }); i >= 0 {
-		return ErrDeletionPrevented.WithDetail("the registration of %s prevents the deletion of key %s", key.Registrations[i].Resource, FormatID(key.ID))
-	}
-	if len(key.Registrations) > 0 && !force {
-		return ErrProtectedResource.WithDetail("key %s protects registered resources, such as %s", FormatID(key.ID), key.Registrations[0].Resource)
-	}
-	return nil
+	return c.checkNotRegistered(&key, force)
 }
 
 // AuthorizationLifetime is how long after SetKeyForDeletion another user can delete the key.

@@ -158,6 +158,7 @@ func TranslateError(err error) error {
 		{fsm.ErrRevisionConflict, ErrConflict.WithDetail("another call changed the key at the same time")},
 		{fsm.ErrInstanceChanged, ErrUnavailable.WithDetail("other calls keep changing the settings of the instance")},
 		{fsm.ErrRecordChanged, ErrUnavailable.WithDetail("other calls keep changing the same record")},
+		{fsm.ErrRecordsDiffer, ErrRecordNotAuthentic.WithDetail("the nodes have different records")},
 		{fsm.ErrKeyRingUnknown, ErrKeyRingNotFound.WithDetail("the key ring was deleted at the same time")},
 		{fsm.ErrKeyRingNotEmpty, ErrKeyRingNotEmpty.WithDetail("another call has put a key into the key ring at the same time")},
 		{fsm.ErrMountNotEmpty, ErrKeyRingNotEmpty.WithDetail("the mount has keys: delete them first")},

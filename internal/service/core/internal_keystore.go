@@ -84,10 +84,14 @@ func (c *Call) AddAlias(key fsm.Key, alias string) (fsm.Key, error) {
 	return after, TranslateError(err)
 }
 
-// Registrations returns the registrations of a key.
+// Registrations returns the registrations of a key, or none if it cannot read or authenticate them.
+// RegistrationPage reports that error.
 func (c *Call) Registrations(key fsm.Key) (all []Registration) {
-	for _, r := range key.Registrations {
-		all = append(all, registrationOf(key, r))
-	}
-	return all
+	page, _ := c.RegistrationPage(key, RegistrationOptions{Limit: RegistrationLimit})
+	return page.Registrations
+}
+
+// RegistrationPage returns some registrations of a key. o.Limit has no default and no maximum.
+func (c *Call) RegistrationPage(key fsm.Key, o RegistrationOptions) (RegistrationPage, error) {
+	return c.call.registrationsOf(&key, o)
 }

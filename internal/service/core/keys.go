@@ -44,10 +44,16 @@ type Key struct {
 	// has ended.
 	Authorization      *fsm.DeletionAuthorization
 	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
-	Registrations      []Registration
-	MinVersion         uint32 // number of the lowest version that is not switched off
-	NeedsMaterial      bool   // only the owner can bring the next version
-	CopiedFrom         string // id of the old service's instance; "" unless CopyKey has made the key
+	// Registrations has only those that are older than fsm.IndexLevel, or came with CopyKey.
+	// Service.Registrations returns all.
+	Registrations []Registration
+	MinVersion    uint32 // number of the lowest version that is not switched off
+	NeedsMaterial bool   // only the owner can bring the next version
+	CopiedFrom    string // id of the old service's instance; "" unless CopyKey has made the key
+
+	RegistrationCount       int    // of all registrations
+	PreventingRegistrations int    // how many of them prevent the deletion of the key
+	VersionLimit            string // what to do if the key has too many versions for a rotation, or ""
 }
 
 // Version is a version of a key. Each version has its own material.
@@ -88,8 +94,9 @@ func (c *call) toKey(k fsm.Key) Key {
 	out := Key{
 		ID: FormatID(k.ID), Metadata: k.Metadata, State: k.StateAt(fsm.TimeOf(now)), Version: versionOf(current),
 		Imported: current.Imported, Created: k.Created, Updated: k.Updated, Instance: FormatID(c.view.Cluster().Instance),
-		MinVersion: max(k.MinVersion, 1), NeedsMaterial: NeedsMaterial(k),
+		MinVersion: max(k.MinVersion, 1), NeedsMaterial: NeedsMaterial(k), VersionLimit: fullKeyAdvice(&k),
 	}
+	out.RegistrationCount, out.PreventingRegistrations = k.RegistrationCounts()
 	if out.Versions = len(k.Versions); current.Number > 1 {
 		out.Rotated = current.Created.At.Time()
 	}
@@ -102,7 +109,7 @@ func (c *call) toKey(k fsm.Key) Key {
 		out.EnableFrom = k.DisabledAt.Time().Add(c.service.cfg.EnableAfter)
 	}
 	for _, r := range k.Registrations {
-		out.Registrations = append(out.Registrations, registrationOf(k, r))
+		out.Registrations = append(out.Registrations, c.registrationOf(&k, r))
 	}
 	return out
 }
@@ -267,8 +274,9 @@ func (c *call) checkHasRoomForVersion(key fsm.Key) error {
 		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can be rotated", FormatID(key.ID))
 	case key.StateAt(fsm.TimeOf(c.now())) != fsm.KeyActive:
 		return c.keyStateError(key)
-	case len(key.AvailableVersions()) >= MaxVersions, len(key.Versions) >= 2*MaxVersions: // a trim makes room at once
-		return ErrKeyState.WithDetail("key %s has %d versions, and cannot have more", FormatID(key.ID), len(key.Versions))
+	}
+	if advice := fullKeyAdvice(&key); advice != "" {
+		return ErrKeyState.WithDetail("%s", advice)
 	}
 	return nil
 }

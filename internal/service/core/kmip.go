@@ -126,5 +126,8 @@ func entryName(kind fsm.RecordKind) string {
 	if kind == fsm.KindKMIPAdapter || kind == fsm.KindKMIPCertificate || kind == fsm.KindKMIPObject {
 		return "KMIP entry"
 	}
+	if kind == fsm.KindRegistration {
+		return "registration"
+	}
 	return "vault entry"
 }

@@ -62,14 +62,19 @@ func (c *call) applyAndTag(before fsm.Key, change fsm.KeyCommand, tag *fsm.AuthT
 
 // isAuthentic reports whether tag is a valid tag of record.
 func (c *call) isAuthentic(record []byte, tag fsm.AuthTag) (bool, error) {
-	digest := sha256.New()
-	digest.Write(record)
-	digest.Write(binary.BigEndian.AppendUint32(tag[:], c.view.Retirement().OldestTagVersion()))
-	seen := cacheKey{[sha256.Size]byte(digest.Sum(nil)), c.view.Cluster().Epochs.Current}
+	return c.hasValidTag(sha256.Sum256(record), tag, func() []byte { return record })
+}
+
+// hasValidTag is like isAuthentic for a record with this SHA-256. It calls record only if the crypto
+// unit has not authenticated it before.
+func (c *call) hasValidTag(digest fsm.Digest, tag fsm.AuthTag, record func() []byte) (bool, error) {
+	message := append(append(make([]byte, 0, sha256.BlockSize), digest[:]...), tag[:]...)
+	message = binary.BigEndian.AppendUint32(message, c.view.Retirement().OldestTagVersion())
+	seen := cacheKey{sha256.Sum256(message), c.view.Cluster().Epochs.Current}
 	if _, ok := c.service.recordCache.Get(seen); ok {
 		return true, nil
 	}
-	valid, err := c.checkTags([][]byte{record}, []fsm.AuthTag{tag})
+	valid, err := c.checkTags([][]byte{record()}, []fsm.AuthTag{tag})
 	if err != nil || !valid[0] {
 		return false, err
 	}
@@ -133,8 +138,8 @@ func (c *call) retagNext() error {
 
 // checkKey returns ErrRecordNotAuthentic if the record of a key is not authentic, or if isRequested
 // is false: then the state has returned the record of another key than the caller asked for.
-func (c *call) checkKey(key fsm.Key, record []byte, isRequested bool) error {
-	authentic, err := c.isAuthentic(record, key.Tag)
+func (c *call) checkKey(key fsm.Key, digest fsm.Digest, isRequested bool) error {
+	authentic, err := c.hasValidTag(digest, key.Tag, key.AuthenticatedData)
 	if err == nil && !(authentic && isRequested) {
 		err = ChangedOnDisk("key", key.ID)
 	}

@@ -3,19 +3,21 @@ package core
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"regexp"
-	"slices"
-	"strings"
 
 	"tumbler/fsm"
 	"tumbler/label"
 )
 
-// MaxRegistrations is the largest number of registrations of a key. They are in the key's record,
-// which every call that uses the key reads.
+// MaxRegistrations is the largest number of registrations in the record of a key. It is the limit
+// below fsm.IndexLevel, and for CopyKey.
 const MaxRegistrations = 100
+
+// RegistrationLimit is the largest number of registrations of a key from fsm.IndexLevel on.
+const RegistrationLimit = 10_000
+
+const maxCRNSize = 512 // in bytes
 
 // A resource is named by a CRN: "crn" and nine more segments, separated by colons. The last segment
 // may have colons itself.
@@ -31,10 +33,10 @@ type Registration struct {
 	KeyVersion              Version // the version that the resource uses
 }
 
-func registrationOf(key fsm.Key, r fsm.Registration) Registration {
+func (c *call) registrationOf(key *fsm.Key, r fsm.Registration) Registration {
 	out := Registration{Registration: r, KeyID: FormatID(key.ID), KeyName: key.Metadata.Name, KeyRing: key.Metadata.KeyRing}
-	if i := slices.IndexFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.ID == r.Version }); i >= 0 {
-		out.KeyVersion = versionOf(key.Versions[i])
+	if v, found := c.view.VersionByID(key, r.Version); found {
+		out.KeyVersion = versionOf(v)
 	}
 	return out
 }
@@ -50,7 +52,7 @@ type NewRegistration struct {
 
 // CheckRegistration returns an error unless a key can have this registration.
 func CheckRegistration(n NewRegistration) error {
-	if len(n.Resource) > 512 || !crnPattern.MatchString(n.Resource) {
+	if len(n.Resource) > maxCRNSize || !crnPattern.MatchString(n.Resource) {
 		return ErrInvalidField.WithDetail("%q is not a CRN such as crn:v1:example:private:postgres:eu:::database:orders: "+
 			"want 10 segments, no spaces, no *, and at most 512 characters", Printable(n.Resource))
 	}
@@ -79,54 +81,153 @@ func (s *Service) ReplaceRegistration(ctx context.Context, caller Caller, idOrAl
 }
 
 func (s *Service) register(ctx context.Context, caller Caller, action Action, idOrAlias string, want NewRegistration) (Registration, error) {
-	detail := fmt.Sprintf("%s, preventKeyDeletion: %t", want.Resource, want.PreventKeyDeletion)
-	key, err := s.updateKey(ctx, caller, action, idOrAlias, detail, want, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
-		if err := cmp.Or(CheckRegistration(want), c.checkNotDeleted(key)); err != nil {
-			return err
-		}
-		change := fsm.Change{At: u.At, By: u.By}
-		u.Register = &fsm.Registration{
-			Resource: want.Resource, Description: want.Description, Metadata: want.Metadata, PreventKeyDeletion: want.PreventKeyDeletion,
-			Version: key.CurrentVersion().ID, Created: change, Updated: change,
-		}
-		if want.Version != "" {
-			u.Register.Version, _ = ParseID(want.Version)
-		}
-		switch earlier := key.RegistrationIndex(want.Resource); {
-		case key.Metadata.Extractable:
-			return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can have registrations", FormatID(key.ID))
-		case !slices.ContainsFunc(key.Versions, func(v fsm.KeyVersion) bool { return v.ID == u.Register.Version }):
-			return ErrInvalidField.WithDetail("keyVersionId: key %s has no version %q", FormatID(key.ID), Printable(want.Version))
-		case action == ActionReplaceRegistration && earlier < 0:
-			return registrationNotFound(key, want.Resource)
-		case action == ActionReplaceRegistration:
-			u.Register.Created = key.Registrations[earlier].Created
-		case earlier >= 0:
-			return ErrRegistrationExists.WithDetail("%s is registered with key %s already", want.Resource, FormatID(key.ID))
-		case len(key.Registrations) >= MaxRegistrations:
-			return ErrTooManyRegistrations.WithDetail("key %s has %d registrations, and cannot have more", FormatID(key.ID), len(key.Registrations))
-		}
-		return nil
-	})
+	c, key, err := s.beginWithKey(ctx, caller, action, idOrAlias)
 	if err != nil {
 		return Registration{}, err
 	}
-	for _, r := range key.Registrations {
-		if r.Resource == want.Resource {
-			return r, nil
-		}
+	defer c.end()
+	var made fsm.Registration
+	detail := fmt.Sprintf("%s, preventKeyDeletion: %t", want.Resource, want.PreventKeyDeletion)
+	key, err = c.changeRegistration(key, detail, want, func(c *call, key fsm.Key, u *fsm.UpdateKey) (err error) {
+		made, err = c.putRegistration(&key, want, u)
+		return err
+	})
+	if err == nil && made.Resource == "" { // the request is a repeated one
+		_, made, err = c.findRegistration(&key, want.Resource)
+		made.Resource, err = want.Resource, OutcomeUnknown(err) // somebody may have deleted the registration meanwhile
 	}
-	// The request is a repeated one, and somebody has deleted the registration meanwhile.
-	return Registration{Registration: fsm.Registration{Resource: want.Resource}, KeyID: key.ID, KeyName: key.Metadata.Name, KeyRing: key.Metadata.KeyRing}, nil
+	if err != nil {
+		return Registration{}, err
+	}
+	return c.registrationOf(&key, made), nil
 }
 
-// DeleteRegistration removes the registration of a resource.
-func (s *Service) DeleteRegistration(ctx context.Context, caller Caller, idOrAlias, resource string) error {
-	_, err := s.updateKey(ctx, caller, ActionDeleteRegistration, idOrAlias, resource, resource, func(_ *call, key fsm.Key, u *fsm.UpdateKey) error {
-		if key.RegistrationIndex(resource) < 0 {
-			return registrationNotFound(key, resource)
+// changeRegistration is like call.updateKey for a change that many callers make at the same time.
+func (c *call) changeRegistration(key fsm.Key, detail string, request any, change keyUpdate) (after fsm.Key, err error) {
+	err = c.service.turns.inTurn(c.ctx, key.ID, func(hasWaited bool) (err error) {
+		if hasWaited {
+			if err = c.refresh(); err == nil {
+				key, err = c.authorizedKey(FormatID(key.ID))
+			}
 		}
-		u.Unregister = resource
+		if err == nil {
+			after, err = c.updateKey(key, detail, request, change)
+		}
+		return err
+	})
+	return after, err
+}
+
+// putRegistration fills in the update that creates or replaces a registration.
+func (c *call) putRegistration(key *fsm.Key, want NewRegistration, u *fsm.UpdateKey) (none fsm.Registration, _ error) {
+	if err := cmp.Or(CheckRegistration(want), c.checkNotDeleted(*key)); err != nil {
+		return none, err
+	}
+	change := fsm.Change{At: u.At, By: u.By}
+	r := fsm.Registration{
+		Resource: want.Resource, Description: want.Description, Metadata: want.Metadata, PreventKeyDeletion: want.PreventKeyDeletion,
+		Version: key.CurrentVersion().ID, Updated: change,
+	}
+	if want.Version != "" {
+		r.Version, _ = ParseID(want.Version)
+	}
+	before, earlier, err := c.findRegistration(key, want.Resource)
+	if err := cmp.Or(err, c.checkMayRegister(key, want, r.Version, earlier.Resource != "")); err != nil {
+		return none, err
+	}
+	r.Created = cmp.Or(earlier.Created, change)
+	if !c.hasRegistrationRecords() || key.RegistrationIndex(r.Resource) >= 0 {
+		u.Register = &r
+		return r, nil
+	}
+	after := key.RegistrationRecord(r)
+	tags, err := c.recordTags(after.AuthenticatedData())
+	if err != nil {
+		return none, err
+	}
+	after.Tag = tags[0]
+	u.Registered = &fsm.RegistrationChange{
+		Totals: key.Registered.Replace(&before, &after), Old: fsm.RecordRevision{ID: before.ID, Revision: before.Revision}, New: &after,
+	}
+	return r, nil
+}
+
+func (c *call) hasRegistrationRecords() bool { return c.view.Cluster().FeatureLevel >= fsm.IndexLevel }
+
+func (c *call) checkMayRegister(key *fsm.Key, want NewRegistration, version fsm.ID, exists bool) error {
+	_, hasVersion := c.view.VersionByID(key, version)
+	count, _ := key.RegistrationCounts()
+	switch replaces := c.event.Action == ActionReplaceRegistration; {
+	case key.Metadata.Extractable:
+		return ErrRootKeyRequired.WithDetail("key %s is a standard key; only a root key can have registrations", FormatID(key.ID))
+	case !hasVersion:
+		return ErrInvalidField.WithDetail("keyVersionId: key %s has no version %q", FormatID(key.ID), Printable(want.Version))
+	case replaces && !exists:
+		return registrationNotFound(*key, want.Resource)
+	case replaces:
+	case exists:
+		return ErrRegistrationExists.WithDetail("%s is registered with key %s already", want.Resource, FormatID(key.ID))
+	case count >= RegistrationLimit:
+		return ErrTooManyRegistrations.WithDetail("key %s has %d registrations, and cannot have more", FormatID(key.ID), count)
+	case count >= MaxRegistrations && !c.hasRegistrationRecords():
+		return ErrTooManyRegistrations.WithDetail("key %s has %d registrations, and cannot have more until an operator runs "+
+			"`tumbler cluster upgrade finalize`", FormatID(key.ID), count)
+	}
+	return nil
+}
+
+// readRegistration returns the record of a registration, which the caller must authenticate, and
+// its body. Both are empty if there is no such record.
+func (c *call) readRegistration(key *fsm.Key, resource string) (record fsm.VaultRecord, r fsm.Registration, err error) {
+	id := key.RegistrationID(resource)
+	switch record, err = c.view.VaultRecord(id); {
+	case IsNotFound(err):
+		return record, r, nil
+	case err != nil:
+		return record, r, err
+	}
+	if r, err = record.Registration(); err != nil || record.ID != id || record.Kind != fsm.KindRegistration || record.Revision == 0 {
+		return record, r, ChangedOnDisk("registration", id)
+	}
+	return record, r, nil
+}
+
+// findRegistration returns an authentic registration, and its record if it has one of its own. Both
+// are empty if the resource is not registered.
+func (c *call) findRegistration(key *fsm.Key, resource string) (record fsm.VaultRecord, r fsm.Registration, err error) {
+	if i := key.RegistrationIndex(resource); i >= 0 {
+		return record, key.Registrations[i], nil
+	}
+	if record, r, err = c.readRegistration(key, resource); err == nil && record.Revision != 0 {
+		err = (&Call{c}).Authenticate(record)
+	}
+	return record, r, err
+}
+
+// DeleteRegistration removes the registration of a resource. The resource "lost" means all
+// registrations whose records a restore has lost.
+func (s *Service) DeleteRegistration(ctx context.Context, caller Caller, idOrAlias, resource string) error {
+	c, key, err := s.beginWithKey(ctx, caller, ActionDeleteRegistration, idOrAlias)
+	if err != nil {
+		return err
+	}
+	defer c.end()
+	_, err = c.changeRegistration(key, resource, resource, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
+		if resource == lostRegistrations {
+			return c.giveUpLostRegistrations(&key, u)
+		}
+		switch record, r, err := c.findRegistration(&key, resource); {
+		case err != nil:
+			return err
+		case r.Resource == "":
+			return registrationNotFound(key, resource)
+		case record.Revision == 0:
+			u.Unregister = resource
+		default:
+			u.Registered = &fsm.RegistrationChange{
+				Totals: key.Registered.Replace(&record, &fsm.VaultRecord{}), Old: fsm.RecordRevision{ID: record.ID, Revision: record.Revision},
+			}
+		}
 		return nil
 	})
 	return err
@@ -140,80 +241,11 @@ func registrationNotFound(key fsm.Key, resource string) error {
 // makes a notification, which webhooks receive. If the key has no registrations, it does nothing.
 func (s *Service) Sync(ctx context.Context, caller Caller, idOrAlias string) error {
 	_, err := s.updateKey(ctx, caller, ActionSync, idOrAlias, "", nil, func(c *call, key fsm.Key, u *fsm.UpdateKey) error {
-		if len(key.Registrations) == 0 {
+		if all, _ := key.RegistrationCounts(); all == 0 {
 			return errUnchanged
 		}
 		u.Sync = true
 		return c.view.CheckSync(key.ID, u.At) // so that a caller who goes on does not keep every node busy
 	})
 	return err
-}
-
-// RegistrationOptions select registrations. The zero value selects the first 200.
-type RegistrationOptions struct {
-	Limit, Offset      int    // as in ListOptions
-	Resource           string // a CRN, in which * at the end of a segment stands for any text; segments that are left out after a * match too. "": all
-	PreventKeyDeletion *bool  // nil: all
-	Count              bool   // count the selected registrations on all pages
-}
-
-// selects reports whether the options select a registration, on any page.
-func (o RegistrationOptions) selects(r fsm.Registration) bool {
-	if o.PreventKeyDeletion != nil && r.PreventKeyDeletion != *o.PreventKeyDeletion {
-		return false
-	}
-	patterns, segments := strings.SplitN(cmp.Or(o.Resource, "*"), ":", crnSegments), strings.SplitN(r.Resource, ":", crnSegments)
-	isOpen := false
-	for i, pattern := range patterns {
-		pattern, isOpen = strings.CutSuffix(pattern, "*")
-		if i >= len(segments) || segments[i] != pattern && !(isOpen && strings.HasPrefix(segments[i], pattern)) {
-			return false
-		}
-	}
-	return isOpen || len(patterns) == len(segments)
-}
-
-// Registrations returns a page of the registrations of a key. If idOrAlias is "", they are those of
-// all keys that the caller may see and that are not deleted. With o.Count, total is their number on
-// all pages.
-func (s *Service) Registrations(ctx context.Context, caller Caller, idOrAlias string, o RegistrationOptions) (page []Registration, total int, err error) {
-	action := ActionListRegistrations
-	if idOrAlias == "" {
-		action = ActionListAllRegistrations
-	}
-	c, err := s.begin(ctx, caller, action, idOrAlias)
-	if err != nil {
-		return nil, 0, err
-	}
-	defer c.end()
-	limit, err := checkPage(o.Limit, o.Offset)
-	if err != nil {
-		return nil, 0, err
-	}
-	add := func(key fsm.Key) {
-		for _, r := range key.Registrations {
-			if !o.selects(r) {
-				continue
-			}
-			if total++; total > o.Offset && len(page) < limit {
-				page = append(page, registrationOf(key, r))
-			}
-		}
-	}
-	if idOrAlias != "" {
-		key, err := c.authorizedKey(idOrAlias)
-		add(key)
-		return page, total, err
-	}
-	ids, err := c.view.RegisteredKeys()
-	for i := 0; err == nil && i < len(ids) && (len(page) < limit || o.Count); i++ {
-		key, failed := c.authorizedKey(FormatID(ids[i]))
-		if failed == nil && key.State != Destroyed {
-			add(key)
-		} else if !errors.Is(failed, ErrKeyNotFound) && !errors.Is(failed, ErrForbidden) {
-			err = failed
-		}
-		err = cmp.Or(err, ctx.Err())
-	}
-	return page, total, TranslateError(err)
 }

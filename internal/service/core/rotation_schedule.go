@@ -75,6 +75,9 @@ func (s *Service) dueKeys(limit int, skip map[fsm.ID]bool, scan func(*fsm.View, 
 // at the same time, the key gets one version, and one node gets ErrConflict.
 func (s *Service) RotateIfDue(ctx context.Context, id fsm.ID) (bool, error) {
 	return s.changeIfDue(ctx, id, func(c *call, key fsm.Key) (fsm.Key, error) {
+		if advice := fullKeyAdvice(&key); advice != "" && c.rotationPeriod(key) != 0 {
+			return key, ErrKeyState.WithDetail("%s", advice) // for the log of the node
+		}
 		if next := c.nextRotation(key); next.IsZero() || c.now().Before(next) {
 			return key, errUnchanged
 		}

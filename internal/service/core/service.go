@@ -66,6 +66,7 @@ type Service struct {
 	encryptions    encryptionCounter
 	uses           useRecorder
 	authorityCache workload.TrustCache
+	turns          keyTurns
 	jwts           *workload.Verifier
 	bridge         Bridge // nil: no ciphertext of an old service opens
 }

@@ -20,17 +20,24 @@ var errUnchanged = errors.New("the record needs no change")
 // change checks that the key allows the change, and fills in the command. It may be called more
 // than once: see changeOnce.
 func (s *Service) updateKey(
-	ctx context.Context, caller Caller, action Action, idOrAlias, detail string, request any, change func(*call, fsm.Key, *fsm.UpdateKey) error,
+	ctx context.Context, caller Caller, action Action, idOrAlias, detail string, request any, change keyUpdate,
 ) (Key, error) {
 	c, key, err := s.beginWithKey(ctx, caller, action, idOrAlias)
 	if err != nil {
 		return Key{}, err
 	}
 	defer c.end()
+	return c.toKeyOrError(c.updateKey(key, detail, request, change))
+}
+
+type keyUpdate func(*call, fsm.Key, *fsm.UpdateKey) error
+
+// updateKey does the work of Service.updateKey, and returns the new record.
+func (c *call) updateKey(key fsm.Key, detail string, request any, change keyUpdate) (fsm.Key, error) {
 	if err := c.recordDetail(detail); err != nil {
-		return Key{}, err
+		return key, err
 	}
-	return c.toKeyOrError(c.changeOnce(action, key, [][]byte{EncodeRequest(request)}, func(key fsm.Key, number uint64) (fsm.Key, error) {
+	return c.changeOnce(c.event.Action, key, [][]byte{EncodeRequest(request)}, func(key fsm.Key, number uint64) (fsm.Key, error) {
 		update := &fsm.UpdateKey{Key: key.ID, ExpectedRevision: key.Revision, By: c.apiKeyID(), At: fsm.TimeOf(c.now()), Request: number}
 		if err := change(c, key, update); errors.Is(err, errUnchanged) {
 			return key, nil
@@ -38,7 +45,7 @@ func (s *Service) updateKey(
 			return key, err
 		}
 		return c.proposeChange(key, update, &update.Tag)
-	}))
+	})
 }
 
 // EncodeRequest encodes a request that has no secrets, for call.digestRequest.

@@ -16,7 +16,7 @@ const (
 	MaxStandardPayload = 7500 // bytes of a standard key, and of a plaintext to wrap
 	MaxAliases         = 5    // aliases of a key
 	MaxTags            = 30   // tags of a key
-	MaxVersions        = 2000 // versions of a key. Every call that uses the key reads all of them
+	MaxVersions        = 2000 // versions of a key, without trimmed ones
 	MaxAAD             = 126  // strings of additional authenticated data for one wrap
 	MaxAADLength       = 255  // characters in each of these strings
 	DefaultPageSize    = 200

@@ -91,10 +91,10 @@ func (c *call) unwrapAndRewrap(key fsm.Key, text string, aad []string, always bo
 	if err := c.checkRootKey(key, fsm.KeyActive, fsm.KeyDeactivated); err != nil {
 		return Wrapped{}, err
 	}
-	if c.service.bridge != nil && IsOldCiphertext(key, text) {
+	wrapped, err := c.parseCiphertext(key, text, aad)
+	if err != nil && c.service.bridge != nil && IsOldCiphertext(key, text) {
 		return c.unwrapOld(key, text, aad)
 	}
-	wrapped, err := c.parseCiphertext(key, text, aad)
 	if err != nil {
 		return Wrapped{}, err
 	}
@@ -171,10 +171,8 @@ func (c *call) parseCiphertext(key fsm.Key, text string, aad []string) (none cip
 	if err != nil {
 		return none, err
 	}
-	for _, version := range slices.Backward(key.Versions) {
-		if version.ID == id {
-			return ciphertext{version, iv, data, AdditionalData(id, aad)}, nil
-		}
+	if version, found := c.view.VersionByID(&key, id); found {
+		return ciphertext{version, iv, data, AdditionalData(id, aad)}, nil
 	}
 	if below := key.Metadata.Transit.MinAvailable; below > 1 {
 		return none, c.withLoss(ErrInvalidCiphertext.WithDetail(

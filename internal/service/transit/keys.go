@@ -6,7 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
+	"sort"
 	"time"
 
 	"tumbler/cryptounit"
@@ -50,9 +50,9 @@ func (s *Service) ReadTransitKey(ctx context.Context, caller core.Caller, idOrAl
 	return c.describeTransitKey(key, derivation)
 }
 
-// usableVersions returns the versions of a key that are not switched off.
+// usableVersions returns the versions of a key that are not switched off. Do not change them.
 func usableVersions(key fsm.Key) []fsm.KeyVersion {
-	return slices.DeleteFunc(slices.Clone(key.Versions), func(v fsm.KeyVersion) bool { return v.Number < key.MinVersion })
+	return key.Versions[sort.Search(len(key.Versions), func(i int) bool { return key.Versions[i].Number >= key.MinVersion }):]
 }
 
 func (c call) describeTransitKey(key fsm.Key, derivation []byte) (TransitKey, error) {
