@@ -12,11 +12,12 @@ import (
 type indexID uint8
 
 const (
-	indexOfKeys     indexID = 1
-	indexOfRecords  indexID = 2
-	indexOfAPIKeys  indexID = 3
-	indexOfSignIns  indexID = 4
-	indexOfSessions indexID = 5
+	indexOfKeys       indexID = 1
+	indexOfRecords    indexID = 2
+	indexOfAPIKeys    indexID = 3
+	indexOfSignIns    indexID = 4
+	indexOfSessions   indexID = 5
+	indexOfRegistered indexID = 6
 )
 
 // onlineIndexes describes the indexes that a running cluster builds after an upgrade. To add one:
@@ -38,6 +39,8 @@ var onlineIndexes = [...]onlineIndex{
 		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
 	indexOfSessions: {name: "sessions", level: IndexLevel, records: prefixKnownToken,
 		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
+	indexOfRegistered: {name: "registrations", level: IndexLevel, records: prefixRegistered,
+		prefixes: []byte{prefixRegisteredIn}, add: (*tx).indexRegistered},
 }
 
 // onlineIndex is a row of onlineIndexes.

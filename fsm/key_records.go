@@ -64,6 +64,7 @@ func (t *tx) storeKey(before, after *Key) {
 	if t.isIndexed(indexOfKeys, key) {
 		t.updateLists(before, after)
 	}
+	t.updateRegistered(before, after)
 	old, entries := indexEntries(before), indexEntries(after)
 	if slices.EqualFunc(old, entries, indexEntry.equal) {
 		return

@@ -55,6 +55,9 @@ func (w *testCluster) newRecord(kind RecordKind) *ChangeVaults {
 	id, row := ID{100, byte(kind)}, kind.row()
 	c := &ChangeVaults{Put: []VaultRecord{{ID: id, Kind: kind, Name: id.String(), Revision: 1, Body: []byte{1}}}, At: w.clock}
 	r := &c.Put[0]
+	if kind == KindRegistration {
+		*r = w.missedRegistration()
+	}
 	if row.parent != 0 {
 		parent := w.newRecord(row.parent)
 		w.mustPropose(parent)

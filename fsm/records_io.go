@@ -87,6 +87,7 @@ const (
 	prefixBuiltIndexes byte = '0' // nothing → builtIndexes
 	prefixListCount    byte = '1' // scope, a zero byte, listClass → counter of keys
 	prefixList         byte = '2' // see listEntries
+	prefixRegisteredIn byte = '8' // see registeredIn
 )
 
 var (

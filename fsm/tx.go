@@ -24,8 +24,8 @@ type tx struct {
 	ops                             map[byte][]func(*pebble.Batch) error // the changes, by the first byte of their keys, see addOp
 	err                             error                                // an error of put or of the cutover, which stops the node
 
-	enteredRings []string // see noteEntry
-	sweptRegistrations int // see removeRegistrations
+	enteredRings       []string // see noteEntry
+	sweptRegistrations int      // see removeRegistrations
 
 	lookup        keyLookup
 	checkedCaller string // the last caller whose API key checkCaller found

@@ -2,6 +2,7 @@ package orchestrator
 
 import (
 	"context"
+	"math"
 	"slices"
 
 	"tumbler/fsm"
@@ -188,26 +189,50 @@ type Resource struct {
 // Resources returns the resources of keys that a Service has returned for the same caller. Other
 // keystores than internal ones are not asked.
 func (s *Service) Resources(ctx context.Context, caller kms.Caller, keys ...*Key) (all []Resource, err error) {
+	page, err := s.ResourcePage(ctx, caller, fsm.ID{}, kms.RegistrationOptions{Limit: math.MaxInt}, keys...)
+	return page.Resources, err
+}
+
+// ResourcePage is like kms.RegistrationPage.
+type ResourcePage struct {
+	Resources []Resource
+	Total     int
+	Next      string
+}
+
+// ResourcePage is like Resources for one page. Unless keystore is zero, it looks only at the copies
+// there. o.Limit has no default, and o.Cursor is only for one key in one keystore.
+func (s *Service) ResourcePage(ctx context.Context, caller kms.Caller, keystore fsm.ID, o kms.RegistrationOptions, keys ...*Key) (page ResourcePage, err error) {
 	err = s.read(ctx, caller, kms.ActionListVaults, "", func(c *call) error {
-		all = nil
+		page = ResourcePage{}
 		for _, k := range keys {
 			for i := range k.Copies {
 				held := &k.Copies[i]
-				if !held.Store.Connection.IsInternal() || !c.Allows(kms.ActionListVaults, k.Vault) {
+				if !held.Store.Connection.IsInternal() || !keystore.IsZero() && held.Keystore != keystore || !c.Allows(kms.ActionListVaults, k.Vault) {
 					continue
 				}
-				root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
-				if err != nil {
+				if err := c.addResources(&page, o, k, held); err != nil {
 					return err
-				}
-				for _, r := range c.Registrations(root.key) {
-					all = append(all, Resource{r, k, held})
 				}
 			}
 		}
 		return nil
 	})
-	return all, err
+	return page, err
+}
+
+func (c *call) addResources(page *ResourcePage, o kms.RegistrationOptions, k *Key, held *Copy) error {
+	root, err := c.findInternalKey(kms.FormatID(k.ID), held.Store.Connection.KeyRing, held.Name)
+	if err != nil {
+		return err
+	}
+	o.Limit, o.Offset, o.Count = o.Limit-len(page.Resources), max(0, o.Offset-page.Total), o.Cursor == ""
+	found, err := c.RegistrationPage(root.key, o)
+	for _, r := range found.Registrations {
+		page.Resources = append(page.Resources, Resource{r, k, held})
+	}
+	page.Total, page.Next = page.Total+found.Total, found.Next
+	return err
 }
 
 // MayDo reports whether the caller may do the action in a vault, for pages that disable what the

@@ -174,7 +174,10 @@ func TestRegistrations(t *testing.T) {
 	for i := range 26 {
 		p = b.send(p, "/registrations", "resource", fmt.Sprintf("%sdb-%02d", crn, i))
 	}
-	b.get("/ui/registrations").want(t, "Registrations", "25 registrations on this page", `href="/ui/registrations?offset=25">Next`, `<a href="`+p.path+`">orders</a>`)
+	b.get("/ui/registrations").want(t, "Registrations", "25 registrations on this page", `href="/ui/registrations?cursor=`, `<a href="`+p.path+`">orders</a>`)
+	next := regexp.MustCompile(`href="([^"]+)">Next`).FindStringSubmatch(p.text)[1]
+	b.get(next).want(t, "orders is active", "One registration on this page", "db-25")
+	b.get(p.path+"?q="+crn+"db-1").want(t, "orders is active", "Ten registrations on this page")
 	b.get("/ui/registrations?offset=25").want(t, "Registrations", "One registration on this page", "db-25")
 	b.get("/ui/registrations?q="+crn+"db-1").want(t, "Registrations", "Ten registrations on this page")
 	b.send(p, "/rotate").want(t, "orders is active", "which is not the current one", "The key protects 26 registered resources")

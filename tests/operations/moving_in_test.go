@@ -208,11 +208,15 @@ func mustCopyAnOddKey(t *testing.T, c *harness.Cluster, old *oldService) {
 	})
 	require.NoError(t, err)
 	require.NoError(t, old.KMS(1).CreateRegistration(t.Context(), "odd", crn, client.RegistrationSettings{PreventKeyDeletion: true, Description: "two_lines"}))
+	for i := range 102 { // more than the call that copies a key takes
+		require.NoError(t, old.KMS(1).CreateRegistration(t.Context(), "odd", fmt.Sprint(crn, i), client.RegistrationSettings{Description: "two_lines"}))
+	}
 	old.front.Changes.Store(strings.NewReplacer("2199-01-01", "9999-01-01", "odd_alias", "odd.alias", "two_lines", `two\nline`))
 	out := c.MustRun("migrate", "kms", "--only", "odd")
 	for _, text := range []string{"1 proved", "Without the expiration date", "Without an alias", "Without the texts of a registration"} {
 		require.Contains(t, out, text)
 	}
+	require.Contains(t, c.MustRun("kms", "key", "show", "odd"), "103 (1 prevents deletion)")
 	mustFail(t, c, "PREV_KEY_DEL_ERR", "kms", "key", "delete", "odd", "--force", "--yes")
 }
 

@@ -116,7 +116,7 @@ func (s *server) endpoints() []endpoint {
 		v4Change[v4KeyChange](s, "PATCH", "managed_keys/{id}", kms.ActionUpdateManagedKey, ok, key),
 		v4Change[noFields](s, "DELETE", "managed_keys/{id}", kms.ActionDeleteManagedKey, noContent, nothing),
 		v4List("managed_keys/{id}/versions", keyColumns, inMemory(s.listKeyVersions), toV4KeyList),
-		v4List("managed_keys/{id}/associated_resources", resourceColumns, inMemory(s.listResourcesOfKey), toV4ResourceList),
+		v4List("managed_keys/{id}/associated_resources", resourceColumns, s.listResourcesOfKey, toV4ResourceList),
 		v4Get("managed_keys/{id}/status_in_keystores", o.Key, toV4Statuses),
 		v4Change[noFields](s, "POST", "managed_keys/{id}/sync_status_in_keystores", kms.ActionSyncManagedKey, ok, statuses),
 		v4Change[noFields](s, "POST", "managed_keys/{id}/update_from_template", kms.ActionAlignManagedKey, ok, key, dryRun),

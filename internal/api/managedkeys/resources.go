@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"maps"
-	"slices"
 	"strings"
 
 	"tumbler/fsm"
@@ -73,12 +71,12 @@ var resourceColumns = []column[orchestrator.Resource]{
 	textColumn("referenced_keystore.name", sortOnly, func(r orchestrator.Resource) string { return r.Copy.Store.Name }),
 }
 
-func (s *server) listResourcesOfKey(ctx context.Context, r route.Request) ([]orchestrator.Resource, error) {
+func (s *server) listResourcesOfKey(ctx context.Context, r route.Request, q listing.Query[orchestrator.Resource]) (resourcePage, error) {
 	key, err := s.orchestrator.Key(ctx, r.Caller, r.PathValue("id"))
 	if err != nil {
-		return nil, err
+		return resourcePage{}, err
 	}
-	return s.orchestrator.Resources(ctx, r.Caller, key)
+	return s.resourcesAtOffset(ctx, r.Caller, fsm.ID{}, q, key)
 }
 
 type resourcePage = listing.Page[orchestrator.Resource]
@@ -95,21 +93,32 @@ func (s *server) listResourcesInKeystore(ctx context.Context, r route.Request, q
 	if err != nil {
 		return resourcePage{}, err
 	}
-	all, err := s.resourcesIn(ctx, r.Caller, store, keys.Rows...)
-	return selectFrom(all, q), err
+	return s.resourcesAtOffset(ctx, r.Caller, store.ID, q, mapSlice(keys.Rows, func(k managedVersion) *orchestrator.Key { return k.Key })...)
 }
 
-// resourcesIn returns the resources that some keys have in a keystore.
-func (s *server) resourcesIn(ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, keys ...managedVersion) ([]orchestrator.Resource, error) {
-	all, err := s.orchestrator.Resources(ctx, caller, mapSlice(keys, func(k managedVersion) *orchestrator.Key { return k.Key })...)
-	return slices.DeleteFunc(all, func(found orchestrator.Resource) bool { return found.Copy.Keystore != store.ID }), err
+// resourcesAtOffset answers a query without a cursor. Only a sort reads all resources.
+func (s *server) resourcesAtOffset(
+	ctx context.Context, caller kms.Caller, keystore fsm.ID, q listing.Query[orchestrator.Resource], keys ...*orchestrator.Key,
+) (resourcePage, error) {
+	o := kms.RegistrationOptions{Limit: q.Limit, Offset: q.Offset}
+	if q.Compare != nil {
+		o = kms.RegistrationOptions{Limit: listing.MaxReads}
+	}
+	switch found, err := s.orchestrator.ResourcePage(ctx, caller, keystore, o, keys...); {
+	case err != nil || q.Compare == nil:
+		return resourcePage{Rows: found.Resources, Total: found.Total, HasTotal: true}, err
+	case found.Total > listing.MaxReads:
+		return resourcePage{}, kms.ErrBadQuery.WithDetail("sort: leave it out, since the list has more than %d resources", listing.MaxReads)
+	default:
+		return selectFrom(found.Resources, q), nil
+	}
 }
 
 // keysForResources is the most keys at whose resources one call with a cursor looks.
 const keysForResources = 200
 
-// resourcesAtCursor returns resources in the order of their keys' labels, and then of their ids.
-// Its cursors have a cursor for the keys, or the label and the id at which the page begins.
+// resourcesAtCursor returns resources in the order of their keys' labels.
+// Its cursors have a cursor for the keys, or a label and a cursor for the registrations of that key.
 func (s *server) resourcesAtCursor(
 	ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, q listing.Query[orchestrator.Resource],
 ) (page resourcePage, _ error) {
@@ -120,28 +129,20 @@ func (s *server) resourcesAtCursor(
 	if err != nil {
 		return page, err
 	}
-	keyCursor, label, firstID := cmp.Or(at[0], listing.FromName(at[1])), at[1], at[2]
+	keyCursor, label, inKey := cmp.Or(at[0], listing.FromName(at[1])), at[1], at[2]
 	keys, err := s.keysIn(ctx, caller, store, listing.Query[managedVersion]{Order: listing.ByName, Limit: keysForResources, Cursor: keyCursor})
 	if err != nil {
 		return page, err
 	}
 	for _, k := range keys.Rows {
-		all, err := s.resourcesIn(ctx, caller, store, k)
-		if err != nil {
+		o := kms.RegistrationOptions{Limit: q.Limit - len(page.Rows), Cursor: listing.Start}
+		if k.Name == label {
+			o.Cursor = cmp.Or(inKey, listing.Start)
+		}
+		found, err := s.orchestrator.ResourcePage(ctx, caller, store.ID, o, k.Key)
+		if page.Rows = append(page.Rows, found.Resources...); err != nil || found.Next != "" {
+			page.Next = listing.JoinCursor("", k.Name, found.Next)
 			return page, err
-		}
-		byID := map[string]orchestrator.Resource{}
-		for _, r := range all {
-			if id := resourceID(r); k.Name != label || id >= firstID {
-				byID[id] = r
-			}
-		}
-		for _, id := range slices.Sorted(maps.Keys(byID)) {
-			if len(page.Rows) == q.Limit {
-				page.Next = listing.JoinCursor("", k.Name, id)
-				return page, nil
-			}
-			page.Rows = append(page.Rows, byID[id])
 		}
 	}
 	if keys.Next != "" {
