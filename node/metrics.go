@@ -113,6 +113,9 @@ func (n *Node) collectProcess(send sendMetric) {
 		send(counter, "connections_closed_total", "Connections that this node closed because of a limit, by port.", float64(port.EvictedCount()), "port", port.Port)
 	}
 	send(counter, "requests_refused_total", "Requests answered with status 429, because too many were running.", float64(n.requests.RejectedCount()))
+	waiting, waited := n.requests.ScanWaits()
+	send(gauge, "scans_waiting", "Lists, counts and searches that wait for a turn on the processors.", float64(waiting))
+	send(counter, "scan_wait_seconds_total", "Time that lists, counts and searches have waited for their turns.", waited.Seconds())
 	send(counter, "log_dropped_lines_total", "Log lines that were dropped: nobody read them, or they could not be written.", float64(n.log.DroppedLines()))
 
 	disk := n.disk.status()

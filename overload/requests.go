@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"sync/atomic"
 	"time"
+
+	"tumbler/internal/fair"
 )
 
 // ErrBusy means that a caller, or all callers together, sent too many requests at once. The request
@@ -34,6 +36,7 @@ const (
 type RequestLimiter struct {
 	running, bodies, heavy *Budget      // number of requests, bytes of their bodies, and sum of Cost.Heavy
 	largeBodies            *Budget      // sum of Cost.LargeBody
+	scans                  *fair.Budget // turns of the requests with Cost.Scan
 	rejected               atomic.Int64 // number of requests that were rejected with ErrBusy
 }
 
@@ -41,20 +44,27 @@ type RequestLimiter struct {
 func NewRequestLimiter() *RequestLimiter {
 	return &RequestLimiter{
 		running: NewBudget(maxRunning), bodies: NewBudget(maxBodyBytes), largeBodies: NewBudget(maxLargeBodyBytes),
-		heavy: NewBudget(max(8, int64(2*Processors()))),
+		heavy: NewBudget(max(8, int64(2*Processors()))), scans: fair.NewBudget(Processors()),
 	}
 }
 
 // RejectedCount returns how many requests were rejected with ErrBusy.
 func (r *RequestLimiter) RejectedCount() int64 { return r.rejected.Load() }
 
+// ScanWaits returns how many requests with Cost.Scan wait for a turn now, and how long all of them
+// have waited so far.
+func (r *RequestLimiter) ScanWaits() (waiting int, total time.Duration) { return r.scans.Waits() }
+
 // Cost says what a request uses beside its place among the running requests.
 type Cost struct {
 	Body  int64 // how many bytes of the body are read at most
-	Heavy int64 // 0 for most requests, 1 if the request reads many records, 2 if it creates many. Only few heavy requests run at once
+	Heavy int64 // 0 for most requests, 1 if the request can take long, 2 if it creates many records. Only few heavy requests run at once
 	// LargeBody is like Body, up to 32 MiB. It has a limit of its own, so that small requests do
 	// not wait for large ones.
 	LargeBody int64
+	// Scan is for a request that reads many records and changes none. Such requests take turns on
+	// a part of the processors, team by team. Their work must use Call.Context.
+	Scan bool
 }
 
 // Call is one request, from its arrival to its end. It is not safe for concurrent use.
@@ -68,7 +78,15 @@ type Call struct {
 	body      int64  // bytes that the request has taken from all.bodies
 	largeBody int64  // the same for all.largeBodies
 	heavy     int64  // amount that the request has taken from all.heavy
+
+	heavyOwner string // for whom heavy is counted
+	scan       fair.Call
+	hasScanned bool
 }
+
+// Context returns the context for the work of the request. Through it, the services tell the call
+// its caller's team, and pass on its turn (see Cost.Scan).
+func (c *Call) Context(parent context.Context) context.Context { return fair.WithCall(parent, &c.scan) }
 
 type connKey struct{}
 
@@ -114,7 +132,8 @@ func (r *RequestLimiter) begin(conn *Conn) (*Call, error) {
 
 // Admit counts a request for the caller that has authenticated. Call it before the body is read,
 // and again for further costs. If other requests use what this request needs, Admit waits for up to
-// 2 seconds for each part of cost. The only error is ErrBusy. After an error the call has ended.
+// 2 seconds for each part of cost, and 15 seconds for Cost.Scan. The only error is ErrBusy. After
+// an error the call has ended.
 func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 	if c.caller != caller {
 		c.uncount()
@@ -133,10 +152,27 @@ func (c *Call) Admit(ctx context.Context, caller string, cost Cost) error {
 		return c.reject("a node takes %d MiB of large bodies"+shared, maxLargeBodyBytes>>20)
 	}
 	c.largeBody += cost.LargeBody
-	if !c.all.heavy.Acquire(ctx, acquireTimeout, caller, cost.Heavy) {
-		return c.reject("this node runs %d requests that read or create many records"+shared, c.all.heavy.size)
+	return c.admitWork(ctx, cost)
+}
+
+// admitWork is the part of Admit that is about processors.
+func (c *Call) admitWork(ctx context.Context, cost Cost) error {
+	if cost.Heavy != 0 && c.heavy == 0 {
+		c.heavyOwner = c.caller
+		if team := c.scan.Team(); team != (fair.Team{}) { // a team can make API keys
+			c.heavyOwner = team.KeyRing + "/" + team.Other
+		}
+	}
+	if !c.all.heavy.Acquire(ctx, acquireTimeout, c.heavyOwner, cost.Heavy) {
+		return c.reject("this node runs %d requests that take long or create many records"+shared, c.all.heavy.size)
 	}
 	c.heavy += cost.Heavy
+	if cost.Scan {
+		c.hasScanned = true
+		if err := c.scan.Start(ctx, c.all.scans, c.caller); err != nil {
+			return c.reject("%v", err)
+		}
+	}
 	return nil
 }
 
@@ -173,7 +209,7 @@ func (c *Call) uncount() {
 const shared = ", and one caller gets at most half"
 
 // reject ends the call, and returns ErrBusy with a text about the limit that was reached.
-func (c *Call) reject(format string, limit int64) error {
+func (c *Call) reject(format string, limit any) error {
 	c.End()
 	c.all.rejected.Add(1)
 	return fmt.Errorf("%w: "+format, ErrBusy, limit)
@@ -183,6 +219,9 @@ func (c *Call) reject(format string, limit int64) error {
 func (c *Call) End() {
 	c.EndBody()
 	c.EndHeavy()
+	if c.caller != "" && !c.hasScanned {
+		c.all.scans.NoteShortCall(c.caller)
+	}
 	if c.anonymous && !c.public && c.conn.failures.Add(1) > 4*maxAnonymousFailures {
 		c.conn.evict()
 	}
@@ -206,11 +245,12 @@ func (c *Call) EndBody() {
 	}
 }
 
-// EndHeavy releases Cost.Heavy before the end of the call. Call it when the expensive work is done,
-// since the rest may have to wait for the client.
+// EndHeavy releases Cost.Heavy and Cost.Scan before the end of the call. Call it when the expensive
+// work is done, since the rest may have to wait for the client.
 func (c *Call) EndHeavy() {
+	c.scan.End()
 	if c.heavy != 0 {
-		c.all.heavy.Release(c.caller, c.heavy)
+		c.all.heavy.Release(c.heavyOwner, c.heavy)
 		c.heavy = 0
 	}
 }
@@ -230,6 +270,7 @@ func DrainBody(w http.ResponseWriter, r *http.Request) {
 	if r.ProtoMajor != 1 || r.ContentLength == 0 {
 		return // HTTP/2 closes only the stream of the request, and keeps the connection
 	}
+	fair.Pause(r.Context())
 	control, deadline := http.NewResponseController(w), time.Now().Add(drainTimeout)
 	if r.Header.Get("Expect") == "" && control.SetReadDeadline(deadline) == nil {
 		_, err := io.CopyN(io.Discard, r.Body, maxDrainBytes)

@@ -33,6 +33,7 @@ import (
 	"tumbler/audit"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/overload"
 )
 
@@ -138,7 +139,7 @@ func (s *Server) endpoints() []endpoint {
 		route("POST", "/cluster/takeover", Operator, s.limitConcurrency(handleJSON(s, s.takeOver))),
 		route("GET", "/cluster/profile", Operator, handleNoBody(s, s.profile), "seconds"),
 		route("GET", "/cluster/backups", Auditor, s.limitConcurrency(handleNoBody(s, s.keptBackups))),
-		route("GET", "/cluster/exposed", Operator, s.limitConcurrency(handleNoBody(s, s.exposed)), "kind", "after"),
+		route("GET", "/cluster/exposed", Operator, s.takeTurns(handleNoBody(s, s.exposed)), "kind", "after"),
 		route("GET", "/cluster/tokens", Auditor, s.limitConcurrency(handleNoBody(s, s.tokens))),
 		route("POST", "/cluster/tokens", Operator, s.limitConcurrency(handleJSON(s, s.createToken))),
 		route("DELETE", "/cluster/tokens/{id}", Operator, handleNoBody(s, s.revokeToken)),
@@ -245,6 +246,20 @@ func (s *Server) limitConcurrency(handle http.HandlerFunc) http.HandlerFunc {
 			return
 		}
 		handle(w, r)
+	}
+}
+
+// takeTurns returns a handler for a request that reads many records: see overload.Cost.Scan.
+func (s *Server) takeTurns(handle http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		a := callerOf(r)
+		ctx := a.call.Context(r.Context())
+		fair.SetTeam(ctx, fair.Team{Other: "operators"})
+		if err := a.call.Admit(ctx, a.identity.String(), overload.Cost{Scan: true}); err != nil {
+			s.respond(w, r, nil, err)
+			return
+		}
+		handle(fair.Writer(ctx, w), r.WithContext(ctx))
 	}
 }
 

@@ -122,7 +122,7 @@ func (s *Server) Close(timeout time.Duration) {
 type method struct {
 	name   string
 	action kms.Action // the first one that the caller's roles must allow
-	heavy  int64      // see overload.Cost
+	cost   overload.Cost
 	// handle reads the message with receive, and returns the answer.
 	handle func(r *request, receive func(message any) error) (any, error)
 }
@@ -153,9 +153,15 @@ func rpc[In, Out any](name string, action kms.Action, do func(*request, *In) (*O
 	}}
 }
 
-// heavy returns a method that can compute for long, or read many records.
+// heavy returns a method that can compute for long.
 func heavy(m method) method {
-	m.heavy = 1
+	m.cost.Heavy = 1
+	return m
+}
+
+// scan returns a method that can read many records.
+func scan(m method) method {
+	m.cost.Scan = true
 	return m
 }
 
@@ -184,7 +190,7 @@ func (s *Server) serve(m method, stream grpc.ServerStream) error {
 	conn := from.AuthInfo.(*connection)
 	limits, err := s.Requests.BeginOn(conn.Conn)
 	defer limits.End()
-	r := s.newRequest(ctx, s.callerOf(ctx, conn.address), m.action)
+	r := s.newRequest(limits.Context(ctx), s.callerOf(ctx, conn.address), m.action)
 	var out any
 	if reason := s.RejectReason(); err == nil && reason != nil {
 		err = reason
@@ -198,6 +204,7 @@ func (s *Server) serve(m method, stream grpc.ServerStream) error {
 	if err == nil {
 		out, err = conn.counted(limits.Caller(), out.(proto.Message))
 	}
+	limits.EndHeavy() // the rest may have to wait for the client
 	if failure := r.end(err); failure != nil {
 		if a, counts := out.(*unreadAnswer); counts {
 			a.Put(nil)
@@ -260,10 +267,10 @@ func (r *request) receive(m method, conn *connection, limits *overload.Call, str
 	if raw.Len() <= smallMessage {
 		limits.EndBody()
 	}
-	if err := decode(raw.ReadOnlyData(), message.(proto.Message)); err != nil || m.heavy == 0 {
+	if err := decode(raw.ReadOnlyData(), message.(proto.Message)); err != nil || m.cost == (overload.Cost{}) {
 		return err
 	}
-	return limits.Admit(r.ctx, caller, overload.Cost{Heavy: m.heavy})
+	return limits.Admit(r.ctx, caller, m.cost)
 }
 
 // end writes the result of a call to the audit log. It returns what the client gets instead of the

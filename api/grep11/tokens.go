@@ -14,7 +14,7 @@ func tokenMethods() []method {
 		rpc("Batch", kms.ActionSign, batch),
 		rpc("OperateWithPIN", kms.ActionSign, operateWithPIN),
 		heavy(inUnit("ImportKey", kms.ActionImportBlob, importKey)), // it may have to test primes
-		rpc("ListTokens", kms.ActionListTokens, listTokens),
+		scan(rpc("ListTokens", kms.ActionListTokens, listTokens)),
 		rpc("CreateToken", kms.ActionCreateToken, func(r *request, in *wire.InitTokenRequest) (*wire.Empty, error) {
 			_, err := r.EP11.CreateToken(r.ctx, r.caller, ep11.NewToken{ID: idOf(in.ID), Label: in.Label, OfficerPIN: in.OfficerPIN})
 			return &wire.Empty{}, err
@@ -32,7 +32,7 @@ func tokenMethods() []method {
 		rpc("InitPIN", kms.ActionInitUserPIN, func(r *request, in *wire.PINRequest) (*wire.Empty, error) {
 			return &wire.Empty{}, r.EP11.InitPIN(r.ctx, r.caller, loginOf(in.Session), pinChangeOf(in))
 		}),
-		heavy(rpc("FindObjects", kms.ActionFindObjects, func(r *request, in *wire.FindObjectsRequest) (*wire.ObjectList, error) {
+		scan(rpc("FindObjects", kms.ActionFindObjects, func(r *request, in *wire.FindObjectsRequest) (*wire.ObjectList, error) {
 			page, err := r.EP11.FindObjects(r.ctx, r.caller, loginOf(in.Session), wire.TemplateOf(in.Template), idOf(in.After))
 			return &wire.ObjectList{Objects: objectsOf(page.Objects...), More: page.More}, err
 		})),

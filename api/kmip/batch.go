@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/audit"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/ttlv"
 	"tumbler/internal/service/call"
 	kmipstore "tumbler/internal/service/kmip"
@@ -192,7 +193,12 @@ func (b *batch) run(entry *audit.Call, request kmipstore.Request) (_ ttlv.Item, 
 		return ttlv.Item{}, reason
 	}
 	if b.busy == nil && b.adapter != "" && request.Refusal == nil && request.IsHeavy() {
-		b.busy = b.limits.Admit(b.ctx, b.adapter, overload.Cost{Heavy: 1})
+		cost := overload.Cost{Heavy: 1}
+		if request.Operation == kmipstore.Locate {
+			cost = overload.Cost{Scan: true}
+		}
+		fair.SetTeam(b.ctx, fair.Team{Other: b.adapter})
+		b.busy = b.limits.Admit(b.ctx, b.adapter, cost)
 		defer b.limits.EndHeavy()
 	}
 	if b.busy != nil {

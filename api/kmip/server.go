@@ -174,7 +174,7 @@ func (c *connection) serveRequest(header []byte) bool {
 	}
 	limits, busy := c.config.Requests.BeginOn(c.conn)
 	defer limits.End()
-	b := &batch{connection: c, ctx: ctx, limits: limits, minor: kmipstore.LatestMinor}
+	b := &batch{connection: c, ctx: limits.Context(ctx), limits: limits, minor: kmipstore.LatestMinor}
 	data, err := c.read(b, header, busy)
 	defer clear(data)
 	if _, isRefusal := errors.AsType[*kms.Error](err); err != nil && !isRefusal {

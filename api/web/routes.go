@@ -45,7 +45,7 @@ type Route struct {
 
 type page struct {
 	Route
-	heavy  int64 // see overload.Cost
+	heavy  int64 // see cost
 	handle func(http.ResponseWriter, *request) error
 	form   string // name in formKinds of the form that is sent here; "": none
 }

@@ -39,6 +39,7 @@ import (
 	"tumbler/api/web/theme"
 	"tumbler/audit"
 	"tumbler/ep11"
+	"tumbler/internal/fair"
 	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/orchestrator"
@@ -181,6 +182,7 @@ type request struct {
 	entry    *audit.Call    // entry in the audit log
 	overload *overload.Call // counts the request for the limits of its caller
 	apiKeyID string         // id of the caller's API key; "" until the request is authorized
+	isScan   bool           // see overload.Cost
 }
 
 // target returns the id or alias of what the request is for, or "".
@@ -213,7 +215,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if cookie, err := r.Cookie(sessionCookie); err == nil {
 		out.caller.Token = cookie.Value
 	}
-	ctx := context.WithValue(audit.WithCall(r.Context(), out.entry), requestKey{}, out)
+	ctx := context.WithValue(audit.WithCall(call.Context(r.Context()), out.entry), requestKey{}, out)
 	if r.URL.Path != eventsPath {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, requestTimeout)
@@ -261,15 +263,13 @@ func bodyLimit(r *http.Request) int64 {
 func (s *Server) handler(p page) http.HandlerFunc {
 	return func(w http.ResponseWriter, httpRequest *http.Request) {
 		r := requestOf(httpRequest)
-		r.entry.Action = string(p.Action)
-		cost := overload.Cost{Heavy: p.heavy}
-		if r.Method == http.MethodPost {
-			cost.Body = maxForm
-		}
+		cost := p.cost()
+		r.entry.Action, r.isScan = string(p.Action), cost.Scan
 		var err error
 		if r.apiKeyID, err = s.Service.Authorize(r.Context(), r.caller, p.Action, r.target()); err == nil {
 			err = r.overload.Admit(r.Context(), r.apiKeyID, cost)
 		}
+		w = fair.Writer(r.Context(), w)
 		if err == nil && r.Method == http.MethodPost {
 			err = r.readForm()
 		}
@@ -281,6 +281,17 @@ func (s *Server) handler(p page) http.HandlerFunc {
 			s.fail(w, r, err)
 		}
 	}
+}
+
+// cost returns what a request for the page uses.
+func (p page) cost() overload.Cost {
+	switch {
+	case p.Method == http.MethodPost:
+		return overload.Cost{Heavy: p.heavy, Body: maxForm}
+	case p.Action == kms.ActionReadAudit, p.Action == kms.ActionClusterRead: // these wait for other nodes
+		return overload.Cost{Heavy: p.heavy}
+	}
+	return overload.Cost{Scan: p.heavy != 0 || call.IsScan(p.Action)}
 }
 
 // readForm parses the form in the body of a request. Each form has a random id. So a form that is
@@ -304,7 +315,9 @@ func (s *Server) show(w http.ResponseWriter, r *request, name string, data any) 
 	if err := call.EndEntry(r.entry); err != nil {
 		return err
 	}
-	r.overload.EndHeavy()
+	if !r.isScan { // a scan keeps its turn until it writes
+		r.overload.EndHeavy()
+	}
 	s.write(w, http.StatusOK, name, data)
 	return nil
 }

@@ -140,14 +140,11 @@ func (s *server) endpoints() []route.Endpoint {
 	return all
 }
 
-// heavyActions has the actions that read or create many records, with their cost (see
+// heavyActions has the changes that read or write many records, with their cost (see
 // overload.Cost.Heavy).
 var heavyActions = map[kms.Action]int64{
-	kms.ActionList: 1, kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1,
-	kms.ActionListAPIKeys: 1, kms.ActionListSessions: 1, kms.ActionListRules: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
-	kms.ActionListAllRegistrations: 1, kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionMigrationStatus: 1,
-	kms.ActionListTokens: 1, kms.ActionListObjects: 1, kms.ActionDeleteToken: 1, kms.ActionCheckMechanisms: 1,
-	kms.ActionListKMIPObjects: 1, kms.ActionDeleteKMIPAdapter: 1, kms.ActionListKeyRings: 1,
+	kms.ActionBulkCreate: 2, kms.ActionCreateAPIKey: 1, kms.ActionDeleteAPIKey: 1, kms.ActionCreateRule: 1, kms.ActionDeleteIssuer: 1,
+	kms.ActionDeleteKeyRing: 1, kms.ActionSync: 1, kms.ActionDeleteToken: 1, kms.ActionDeleteKMIPAdapter: 1,
 }
 
 func bodyLimit(path string, usual int64) int64 {

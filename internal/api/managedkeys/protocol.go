@@ -49,21 +49,12 @@ func Protocol(service *orchestrator.Service, instance string, overview func(cont
 		WriteError:  writeError,
 		OpenBody:    decompress,
 		ExplainBody: refuseForeignField,
-		Cost:        cost,
 	}
 }
 
 func (s *server) caller(_ *http.Request, c kms.Caller) kms.Caller {
 	c.Instance = s.instance
 	return c
-}
-
-// cost counts a list as a heavy call, since it reads all records of its vaults.
-func cost(_ *http.Request, action kms.Action, _ any) int64 {
-	if action == kms.ActionListVaults {
-		return 1
-	}
-	return 0
 }
 
 // endpoints returns the endpoints below prefix that need a role.
@@ -183,7 +174,6 @@ func v4Endpoint[In, Out any](
 			return route.Response{}, orchestrator.ErrUnsupported.WithDetail("Accept: Tumbler does not answer with %.100q, only with application/json", accept)
 		}
 		out, err := run(ctx, r, in)
-		route.StateOf(r.Request).Limits.EndHeavy() // a caller who reads slowly must not block the lists of others
 		switch {
 		case err != nil || out == nil:
 			return route.Response{Status: http.StatusNoContent}, err

@@ -173,8 +173,8 @@ func cost(r *http.Request, action kms.Action, in any) int64 {
 	}
 	b, isBatch := in.(interface{ batchSize() int })
 	isAboutKey := strings.HasPrefix(r.URL.Path, transitPrefix+"keys") ||
-		slices.Contains([]kms.Action{kms.ActionVersions, kms.ActionExport, kms.ActionImport, kms.ActionGetImportToken}, action)
-	if isAboutKey || r.URL.Path == mountsPath || action == kms.ActionRenewToken || isBatch && b.batchSize() > fewItems {
+		slices.Contains([]kms.Action{kms.ActionExport, kms.ActionImport, kms.ActionGetImportToken}, action)
+	if isAboutKey || action == kms.ActionRenewToken || isBatch && b.batchSize() > fewItems {
 		return 1
 	}
 	return 0

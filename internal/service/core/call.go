@@ -11,6 +11,7 @@ import (
 	"tumbler/cryptounit/mechanism"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // Caller has what an adapter reads from a request to find out who calls, and for which keys.
@@ -196,6 +197,7 @@ func (c *call) recordEvent() error {
 func (s *Service) Authorize(ctx context.Context, caller Caller, action Action, target string) (apiKeyID string, err error) {
 	c := &call{service: s, ctx: ctx, caller: caller}
 	defer c.end()
+	defer func() { fair.SetTeam(ctx, teamOf(c.apiKey)) }()
 	if c.view, err = s.cfg.Reader.LocalView(); err == nil && c.checkAccess(action) == nil {
 		err = c.auditDecision(action, target, nil)
 		return c.event.Principal, err
@@ -297,7 +299,9 @@ func (c *call) checkAccess(action Action) error {
 // refresh replaces the view of the call with one of the current state. The call has a view also
 // after an error, if it had one before.
 func (c *call) refresh() error {
+	fair.Pause(c.ctx)
 	view, err := c.service.cfg.Reader.Read(c.ctx)
+	_ = fair.Yield(c.ctx) // a scan notices the end of its context when it reads records
 	if err != nil {
 		if known := (*Error)(nil); !errors.As(err, &known) {
 			err = ErrUnavailable.WithDetail("this node cannot read the current state").WithCause(err)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // A team is a key ring with its Managers. They manage the API keys, sign-in rules and tokens of
@@ -36,6 +37,20 @@ func (c *call) managesInstance() bool {
 
 // sponsorOf returns the API key whose user k counts as in a dual authorization.
 func sponsorOf(k fsm.APIKeyRecord) fsm.ID { return cmp.Or(k.Sponsor, k.ID) }
+
+// teamOf returns whose share of a node's processors an API key uses: that of the first key ring,
+// vault or PKCS #11 token that its roles name. Every role that a team can give names its key ring.
+func teamOf(k fsm.APIKeyRecord) fair.Team {
+	for _, g := range k.Grants {
+		if g.KeyRing != "" {
+			return fair.Team{KeyRing: g.KeyRing}
+		}
+		if id := cmp.Or(g.Vault, g.Token); id != (fsm.ID{}) {
+			return fair.Team{Other: string(id[:])}
+		}
+	}
+	return fair.Team{}
+}
 
 // sponsor returns APIKeyRecord.Sponsor for an API key that the caller makes. Without it, the
 // Manager of a key ring could be both users of a dual authorization.

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/http"
 
+	"tumbler/internal/fair"
 	"tumbler/internal/service/call"
 	"tumbler/kms"
 	"tumbler/overload"
@@ -65,8 +66,9 @@ func handle[In any](
 			query, err = ParseQuery(r, parameters)
 		}
 		if err == nil { // only after the body: a caller who sends slowly must not block heavy actions
-			err = s.Limits.Admit(r.Context(), apiKeyID, overload.Cost{Heavy: s.cost(r, action, &in)})
+			err = s.Limits.Admit(r.Context(), apiKeyID, s.cost(r, action, &in))
 		}
+		w = fair.Writer(r.Context(), w)
 		if err == nil {
 			out, err = run(r.Context(), Request{r, caller, query}, in)
 		}
@@ -90,7 +92,6 @@ func handle[In any](
 			maps.Copy(w.Header(), body)
 			w.WriteHeader(out.Status)
 		case Stream:
-			s.Limits.EndHeavy()
 			body.Send(w, out.Status)
 		default:
 			WriteJSON(w, out.Status, body)
@@ -120,11 +121,11 @@ func (s *State) admit(r *http.Request, caller kms.Caller, action kms.Action, rul
 	return apiKeyID, s.Limits.Admit(r.Context(), apiKeyID, cost)
 }
 
-func (s *State) cost(r *http.Request, action kms.Action, in any) int64 {
-	if s.Protocol.Cost == nil {
-		return 0
+func (s *State) cost(r *http.Request, action kms.Action, in any) overload.Cost {
+	if isScan := call.IsScan(action); isScan || s.Protocol.Cost == nil {
+		return overload.Cost{Scan: isScan}
 	}
-	return s.Protocol.Cost(r, action, in)
+	return overload.Cost{Heavy: s.Protocol.Cost(r, action, in)}
 }
 
 // WriteJSON answers with a status, and with body as JSON.

@@ -76,7 +76,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Gate: s.gate, Protocol: p, Limits: limits, MaxBody: p.MaxBody(r, s.maxBody),
 		Entry: s.audit.Begin(UnknownAction, id, r.RemoteAddr),
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), s.timeout)
+	ctx, cancel := context.WithTimeout(limits.Context(r.Context()), s.timeout)
 	defer cancel()
 	r = r.WithContext(WithState(ctx, state))
 	if p.SetHeaders != nil {
