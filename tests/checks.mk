@@ -207,6 +207,24 @@ bench-crypto: deps-c deps-cards build module
 	gcc -O2 -Wall -Werror -o bin/signers tests/bench/testdata/signers.c
 	bin/bench -crypto $(CURDIR)/bin/libtumbler-pkcs11.so $(BENCH_FLAGS)
 
+COMMA := ,
+GROWTH = $(subst $(COMMA), ,$(or $(ONLY),fairness lists all-keys limits huge beside))
+GROWTH_HERE = $(shell echo $(filter-out beside,$(GROWTH)) | tr ' ' ,)
+bench-growth: KEYS = 1000000
+# bench-growth compares calls among KEYS=1000000 and a tenth of them, at the limits, and beside the
+# lists of another team (ONLY=lists,limits for some parts). Its last part compares this program with
+# one that has fewer indexes. It fails at its end if a figure misses its goal.
+bench-growth: build
+	$(RELEASE) go build $(TAGS) -o bin/bench ./tests/bench
+	@failed=0; \
+	if [ -n '$(GROWTH_HERE)' ]; then \
+		bin/bench -growth $(GROWTH_HERE) -keys $(KEYS) $(BENCH_FLAGS) || failed=1; \
+	fi; \
+	if [ -n '$(filter beside,$(GROWTH))' ]; then \
+		$(MAKE) bench BESIDE=441be26f KEYS=$(KEYS) ONLY=rotation,create \
+			BENCH_FLAGS='-at-least 0.95 $(BENCH_FLAGS)' || failed=1; \
+	fi; exit $$failed
+
 bench-sites: KEYS = 1000000
 # bench-sites measures calls, the loss of a site, and rotations of KEYS=1000000, with three sites
 # and with two. It fails at its end if a figure misses its goal.

@@ -12,7 +12,8 @@
 // With -beside or -raft-vault the command compares programs: see comparison.
 // With -calls the command only measures the calls of programs: see measureCalls. With -vault it
 // only measures a vault: see measureVault. With -crypto it only measures GREP11 and the PKCS
-// #11 module: see measureCrypto.
+// #11 module: see measureCrypto. With -growth it compares the costs of calls in a small and a
+// large cluster: see growth.
 package main
 
 import (
@@ -102,10 +103,14 @@ func run() error {
 	releasedKeys := flag.Int("beside-keys", 0, "with -beside, the number of keys of that program, if it differs from -keys")
 	parts := flag.String("only", allParts(), "with -beside, the parts of a turn")
 	backups := flag.Bool("backups", false, "with -beside, the recovery nodes save new keys within 10 s, and those of the released program within a minute")
-	turns := flag.Int("turns", 5, "with -beside, how often each program is measured")
-	duration := flag.Duration("duration", 3*time.Second, "with -beside, the time of each measurement of a rate")
+	turns := flag.Int("turns", 5, "with -beside and -growth, how often everything is measured")
+	duration := flag.Duration("duration", 3*time.Second, "with -beside and -growth, the time of each measurement of a rate or a percentile")
 	atLeast := flag.Float64("at-least", 0, "with -beside, fail if a rate is below this share of the released program's")
 	raftVault := flag.String("raft-vault", "", "take turns, as with -beside, with five nodes of HashiCorp's vault at this path, which create keys")
+	grow := flag.String("growth", "", "only measure how calls grow with the cluster, in these parts: fairness,lists,all-keys,limits,huge")
+	records := flag.Int("records", 10_000, "with -growth, the number of managed keys, of KMIP objects, and of PKCS #11 objects")
+	hugeKeys := flag.Int("huge-keys", 10_000_000, "with -growth, the number of root keys in the part huge")
+	limitShare := flag.Float64("limits", 1, "with -growth, the share of each limit that the part limits fills")
 	once := flag.Bool("once", false, "measure everything once and briefly: this tests the command, but its figures mean little")
 	flag.Parse()
 	if *once {
@@ -123,6 +128,15 @@ func run() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	switch {
+	case *grow != "":
+		g := &growth{
+			binary: *binary, port: *port, keys: *keys, records: *records, hugeKeys: *hugeKeys, limitShare: *limitShare,
+			turns: *turns, duration: *duration, judges: !*once,
+		}
+		if *once {
+			g.turns, g.duration = 1, 100*time.Millisecond
+		}
+		return g.run(ctx, strings.Split(*grow, ","))
 	case *released != "" || *raftVault != "":
 		return printOutcome(comparison{
 			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys, releasedKeys: cmp.Or(*releasedKeys, *keys),
@@ -159,15 +173,18 @@ const (
 
 // startCluster starts a cluster in a new directory. Its nodes run the program at the path binary.
 func startCluster(ctx context.Context, binary string, port, operational, recovery int) (*devcluster.Cluster, error) {
-	program, err := filepath.Abs(binary)
-	if err != nil {
+	return startClusterWith(ctx, binary, devcluster.Options{Operational: operational, Recovery: recovery, BasePort: port})
+}
+
+func startClusterWith(ctx context.Context, binary string, o devcluster.Options) (_ *devcluster.Cluster, err error) {
+	if o.Program, err = filepath.Abs(binary); err != nil {
 		return nil, err
 	}
 	dir, err := os.MkdirTemp("", "tumbler-bench-")
 	if err != nil {
 		return nil, err
 	}
-	return devcluster.Up(ctx, dir, devcluster.Options{Operational: operational, Recovery: recovery, BasePort: port, Program: program})
+	return devcluster.Up(ctx, dir, o)
 }
 
 func measure(ctx context.Context, c *devcluster.Cluster, port, keys int, onlyRotation bool) (*outcome, error) {

@@ -5,6 +5,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -33,8 +35,9 @@ func mustBeMeasured(t *testing.T, figures ...float64) {
 	require.NotContains(t, figures, 0.0)
 }
 
-// TestShortForm checks that the measurements of a rotation and of calls end, and have figures. It
-// asserts no speed. Its long form measures a rotation of the released program in all rounds.
+// TestShortForm checks that the measurements of a rotation, of calls and of growth end, and have
+// figures. It asserts no speed. Its long form measures a rotation of the released program in all
+// rounds.
 func TestShortForm(t *testing.T) {
 	level.CI(t)
 	level.Alone(t)
@@ -54,6 +57,17 @@ func TestShortForm(t *testing.T) {
 			mustBeMeasured(t, out.Quiet[name], out.InRotations[name])
 		}
 		mustBeMeasured(t, out.QuietWrap.Median, out.RotatingWrap.Median, out.RotationSeconds)
+	})
+	t.Run("growth", func(t *testing.T) { // the command checks the answers
+		parts := level.Pick("fairness,lists,all-keys", "fairness,lists,all-keys,limits,huge")
+		out := bench[growthOutcome](t, harness.Program(t), "-once", "-growth", parts, "-keys=300", "-huge-keys=300", "-records=100", "-limits=0.002")
+		var measured []string
+		for _, row := range out.Rows {
+			if row.Grown > 0 && row.NodeMiB > 0 {
+				measured = append(measured, row.Part)
+			}
+		}
+		require.Equal(t, parts, strings.Join(slices.Compact(measured), ","))
 	})
 }
 

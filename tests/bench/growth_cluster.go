@@ -1,0 +1,249 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/google/uuid"
+
+	"tumbler/api/client"
+	"tumbler/api/grep11/wire"
+	"tumbler/cli/devcluster"
+	ck "tumbler/cryptoki"
+	"tumbler/tests/fixtures/kmipclient"
+	"tumbler/tests/fixtures/manykeys"
+)
+
+const (
+	servingNodes = 2 // the third node is a recovery node
+	teamRing     = "team"
+	teamKeys     = 20
+	thirdRing    = "third" // its shortPage keys are disabled
+	shortPage    = 10
+)
+
+// subject is a cluster of -growth. Most keys are in the default key ring. Its vault, its KMIP
+// adapter and its PKCS #11 token have the name "bench".
+type subject struct {
+	program       // keyIDs has the keys of teamRing
+	keys, records int
+
+	vault, keystore, template, managedKey, adapter, token string // ids
+	kmipClient                                            kmipclient.Identity
+	teamKey                                               client.CreatedAPIKey // of the Manager of teamRing
+
+	manager, team *user
+	users         []*user // all that have signed in
+
+	lastCursor string   // see walk
+	generated  []string // see prepareAllKeys
+
+	jwt, issuerKeys string // see addWorkload
+	ruleKey         string // id of the API key of all other rules
+
+	clientMiB  int           // peak memory of the commands in the last call of cost
+	clientTime time.Duration // their processor time
+}
+
+// steps calls functions until one fails.
+func steps(ctx context.Context, all ...func(context.Context) error) error {
+	for _, step := range all {
+		if err := step(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func (s *subject) start(ctx context.Context, binary string, port int) (err error) {
+	if s.cluster, err = startClusterWith(ctx, binary, devcluster.Options{Operational: servingNodes, Recovery: 1, BasePort: port, KMIP: true}); err != nil {
+		return err
+	}
+	if s.clients, err = newClients(s.cluster.Nodes[:servingNodes], s.cluster); err != nil {
+		return err
+	}
+	if err := s.createTeams(ctx); err != nil || s.keys == 0 {
+		return err
+	}
+	return steps(ctx, s.fillVault, s.fillAdapter, s.fillToken, func(ctx context.Context) error {
+		return errorOf(manykeys.Import(ctx, s.clients, s.keys, 0))
+	})
+}
+
+// createKeys has the cluster generate keys whose names and aliases are RING-key-NUMBER.
+func (s *subject) createKeys(ctx context.Context, ring string, count int) ([]string, error) {
+	if err := s.clients[0].CreateKeyRing(ctx, ring); err != nil {
+		return nil, err
+	}
+	ids := make([]string, count)
+	return ids, inParallel(ctx, count, func(ctx context.Context, i int) error {
+		name := fmt.Sprint(ring, "-key-", i)
+		key, err := s.clients[0].Create(ctx, client.CreateKeyRequest{Name: name, Aliases: []string{name}, KeyRing: ring})
+		ids[i] = key.ID
+		return err
+	})
+}
+
+func (s *subject) createAPIKey(ctx context.Context, name string, grants ...client.Grant) (client.CreatedAPIKey, error) {
+	return s.clients[0].CreateAPIKey(ctx, client.CreateAPIKeyRequest{Name: name, Grants: grants})
+}
+
+func (s *subject) createTeams(ctx context.Context) (err error) {
+	if s.keyIDs, err = s.createKeys(ctx, teamRing, teamKeys); err != nil {
+		return err
+	}
+	if s.teamKey, err = s.createAPIKey(ctx, "team-manager", client.Grant{Role: "Manager", KeyRing: teamRing}); err != nil {
+		return err
+	}
+	ids, err := s.createKeys(ctx, thirdRing, shortPage)
+	if err != nil {
+		return err
+	}
+	return inParallel(ctx, len(ids), func(ctx context.Context, i int) error { return s.clients[0].Disable(ctx, ids[i]) })
+}
+
+func recordName(i int) string { return fmt.Sprint("record-", i) }
+
+// fillVault creates managed keys that are not active yet, so that no keystore has work with them.
+func (s *subject) fillVault(ctx context.Context) error {
+	k := s.clients[0]
+	vault, err := k.Vaults().Create(ctx, client.VaultFields{Name: "bench"}, client.ChangeOptions{})
+	if err != nil {
+		return err
+	}
+	in := client.Reference{ID: vault.ID}
+	store, err := k.Keystores().Create(ctx, client.KeystoreFields{
+		Vault: in, Name: "bench", Groups: []string{"all"},
+		KeystoreConnection: client.KeystoreConnection{Type: client.KeystoreKMS, Variant: client.VariantInternal},
+	}, client.ChangeOptions{})
+	template, failed := k.Templates().Create(ctx, client.TemplateFields{
+		Vault: in, Name: "bench", Key: client.TemplateKey{Algorithm: "aes", Size: "256", State: "pre_activation", Activation: "P1Y", Expiration: "P2Y"},
+		Keystores: []client.TemplateTarget{{Type: client.KeystoreKMS, Group: "all"}},
+	}, client.ChangeOptions{})
+	if err := errors.Join(err, failed); err != nil {
+		return err
+	}
+	s.vault, s.keystore, s.template = vault.ID, store.ID, template.ID
+	return inParallel(ctx, s.records, func(ctx context.Context, i int) error {
+		key, err := k.ManagedKeys().Create(ctx, client.ManagedKeyFields{Vault: in, Template: "bench", Label: recordName(i)}, client.ChangeOptions{NoWait: true})
+		if i == 0 {
+			s.managedKey = key.ID
+		}
+		return err
+	})
+}
+
+func (s *subject) fillAdapter(ctx context.Context) error {
+	k := s.clients[0]
+	root, err := k.Create(ctx, client.CreateKeyRequest{Name: "kmip", Payload: []byte(uuid.NewString()[:32])}) // imported, so that nothing rotates it
+	if err != nil {
+		return err
+	}
+	adapter, err := k.CreateKMIPAdapter(ctx, "bench", "", root.ID)
+	s.adapter, s.kmipClient = adapter.ID, kmipclient.NewIdentity("bench", time.Now().AddDate(1, 0, 0))
+	if err := errors.Join(err, errorOf(k.AddKMIPCertificate(ctx, "bench", "bench", s.kmipClient.PEM))); err != nil {
+		return err
+	}
+	return inParallel(ctx, s.records, func(ctx context.Context, i int) error { return errorOf(k.CreateKMIPKey(ctx, "bench", recordName(i))) })
+}
+
+func (s *subject) fillToken(ctx context.Context) error {
+	token, err := s.clients[0].CreatePKCS11Token(ctx, client.NewPKCS11Token{Label: "bench", SOPIN: "officer-pin", UserPIN: "the-user-pin"})
+	if err != nil {
+		return err
+	}
+	s.token = token.ID
+	u, err := s.signIn(ctx, s.cluster.APIKey, 0)
+	if err != nil {
+		return err
+	}
+	return inParallel(ctx, s.records, func(ctx context.Context, i int) error {
+		id := uuid.New()
+		attributes := ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_TOKEN: ck.Bool(true), ck.CKA_PRIVATE: ck.Bool(false), ck.CKA_LABEL: []byte(recordName(i))}
+		return errorOf(u.callToken(ctx, "CreateObjects", &wire.ObjectsRequest{
+			Session: u.session(), Objects: []*wire.Object{{ID: id[:], Attributes: wire.AttributesOf(attributes)}},
+		}))
+	})
+}
+
+// allKeys returns the number of root keys.
+func (s *subject) allKeys() int { return s.keys + teamKeys + shortPage + len(s.generated) + 1 } // the last is that of the adapter
+
+// settle prepares a measurement: node 1 leads, the stores have no work, and the tokens are new.
+func (s *subject) settle(ctx context.Context) (err error) {
+	if err := errors.Join(errorOf(s.cluster.Run(ctx, "cluster", "transfer-leader", "--to", "1")), s.waitUntilQuiet(ctx)); err != nil {
+		return err
+	}
+	s.signOut()
+	if s.manager, err = s.signIn(ctx, s.cluster.APIKey, 0); err == nil {
+		s.team, err = s.signIn(ctx, s.teamKey.Secret, 0)
+	}
+	return err
+}
+
+// cost repeats a probe for some time, and returns the processor time of all nodes for one call.
+func (s *subject) cost(ctx context.Context, p probe, atLeast time.Duration) (time.Duration, error) {
+	s.clientMiB, s.clientTime = 0, 0
+	before, calls := s.processorTime(), 0
+	for began := time.Now(); calls == 0 || time.Since(began) < atLeast; calls++ {
+		if err := p.do(ctx); err != nil {
+			return 0, err
+		}
+	}
+	return (s.processorTime() - before) / time.Duration(calls), nil
+}
+
+// command runs tumbler with an API key, and returns how many lines of its output match a pattern.
+// It wants the given exit code.
+func (s *subject) command(ctx context.Context, secret, line string, exitCode int, pattern *regexp.Regexp) (matches int, err error) {
+	run := s.cluster.Command(ctx, strings.Fields(line)...)
+	var problems strings.Builder
+	run.Env, run.Stderr = append(run.Env, "TUMBLER_API_KEY="+secret), &problems
+	output, err := run.StdoutPipe()
+	if err = errors.Join(err, run.Start()); err != nil {
+		return 0, err
+	}
+	ended, peak := make(chan struct{}), make(chan int)
+	go func() { peak <- watchMemory(run.Process.Pid, ended) }()
+	lines := bufio.NewScanner(output)
+	for lines.Scan() {
+		if pattern.Match(lines.Bytes()) {
+			matches++
+		}
+	}
+	_, _ = io.Copy(io.Discard, output) // after a line that is too long
+	close(ended)
+	s.clientMiB = max(s.clientMiB, <-peak)
+	_ = run.Wait() // the exit code decides
+	if text := problems.String(); run.ProcessState.ExitCode() != exitCode {
+		return 0, fmt.Errorf("tumbler %s: %v: %s", line, run.ProcessState, text[max(0, len(text)-400):])
+	}
+	s.clientTime += run.ProcessState.UserTime() + run.ProcessState.SystemTime()
+	return matches, lines.Err()
+}
+
+// watchMemory returns the peak memory of a process in MiB, when ended is closed. The figure of
+// getrusage(2) would include the memory that this process had when it started the other.
+func watchMemory(pid int, ended <-chan struct{}) (mib int) {
+	for pause := 2 * time.Millisecond; ; pause = min(pause+time.Millisecond, 50*time.Millisecond) {
+		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid)) // the process may have ended
+		_, after, _ := strings.Cut(string(status), "VmHWM:")
+		var kib int
+		_, _ = fmt.Sscan(after, &kib)
+		mib = max(mib, kib>>10)
+		select {
+		case <-ended:
+			return mib
+		case <-time.After(pause):
+		}
+	}
+}
