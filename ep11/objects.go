@@ -10,6 +10,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/record"
 	"tumbler/kms"
@@ -171,7 +172,7 @@ func (c *call) page(ctx context.Context, token, after fsm.ID, limit int, wanted 
 	size := 0
 	visit := func(e recordlist.Entry) (bool, error) {
 		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More || !c.mayMatch(e.ID, matches) {
-			return !p.More, ctx.Err()
+			return !p.More, fair.Yield(ctx)
 		}
 		switch o, err := c.object(token, e.ID); {
 		case errors.Is(err, errNoObject): // the view has changed meanwhile

@@ -141,9 +141,10 @@ type KeyQuery struct {
 	Text     string     // the name or an alias begins with this text, in upper or lower case. A text of 4 or more characters also matches the beginning of the id
 	States   []KeyState // states that the keys may have, see Key.StateAt
 	Now      Time
-	KeyRings []string // nil: all
-	Keys     []ID     // keys that may also be in other key rings
-	MaxReads int      // approximate limit of the index entries that FindKeys reads
+	KeyRings []string     // nil: all
+	Keys     []ID         // keys that may also be in other key rings
+	MaxReads int          // approximate limit of the index entries that FindKeys reads
+	Yield    func() error // unless it is nil, FindKeys calls it between reads, and ends with its error
 }
 
 // Matches reports whether the key has the text and one of the states. It does not check the key
@@ -283,7 +284,10 @@ func (v *View) findPositions(q *KeyQuery, groups [][]byte, r positionRange, limi
 				found = append(found, slices.Clone(position))
 				matches++
 			}
-			if reads++; err != nil || matches < limit && reads <= maxReads/len(groups) {
+			if reads++; reads%100 == 0 && err == nil && q.Yield != nil {
+				err = q.Yield()
+			}
+			if err != nil || matches < limit && reads <= maxReads/len(groups) {
 				return true, err
 			}
 			if stopped == nil || bytes.Compare(position, stopped) < 0 {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"tumbler/internal/fair"
 	"tumbler/internal/format/keylist"
 )
 
@@ -32,7 +33,7 @@ type lister struct {
 // they are authentic. Until the index is complete, it reads all records up to the end of the page.
 func (v *View) ListKeys(ctx context.Context, q keylist.Query) (keylist.Page, error) {
 	q.Order = q.Order.Total()
-	l := &lister{Query: q, view: v, stop: ctx.Err}
+	l := &lister{Query: q, view: v, stop: func() error { return fair.Yield(ctx) }}
 	if v.hasIndex(indexOfKeys) {
 		l.findGroups()
 	}
@@ -62,7 +63,7 @@ func (l *lister) isFound(id ID, err error) bool {
 
 // step counts a read, and reports whether the list may go on.
 func (l *lister) step(counter *int) bool {
-	if *counter++; *counter%1000 == 0 {
+	if *counter++; *counter%50 == 0 {
 		l.fail(l.stop())
 	}
 	return l.err == nil

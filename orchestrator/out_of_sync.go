@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/recordlist"
 )
 
@@ -81,7 +82,7 @@ func peekIn[T any, P pointerTo[T]](c *call, vault fsm.ID, by recordlist.By, see 
 	list := recordlist.List{Parent: vault, Kind: uint8(kind.Number), By: by}
 	visit := func(e recordlist.Entry) (bool, error) {
 		stored, err := c.View().VaultRecord(e.ID)
-		if err = errors.Join(err, c.ctx.Err()); err != nil {
+		if err = errors.Join(err, fair.Yield(c.ctx)); err != nil {
 			return false, err
 		}
 		decoded, err := kind.Peek(stored)

@@ -22,6 +22,7 @@ import (
 	"tumbler/keystore"
 	"tumbler/kms"
 	"tumbler/orchestrator"
+	"tumbler/overload"
 	"tumbler/tests/testcluster"
 	"tumbler/tests/testcluster/services"
 )
@@ -39,6 +40,7 @@ type testServer struct {
 	service      *kms.Service
 	clock        *atomic.Int64
 	tokens       map[kms.Role]string
+	requests     *overload.RequestLimiter
 	auditDir     string
 	audit        *audit.Log
 	rejectReason atomic.Pointer[kms.Error]
@@ -62,7 +64,7 @@ func newTestServer(t *testing.T) *testServer {
 func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 	t.Helper()
 	s := &testServer{t: t, cluster: testcluster.New(t, o), clock: &atomic.Int64{}, tokens: map[kms.Role]string{}}
-	s.node = s.cluster.Nodes[0]
+	s.node, s.requests = s.cluster.Nodes[0], overload.NewRequestLimiter()
 	s.audit, s.auditDir = audittest.Open(t)
 	s.cluster.RunAhead(s.clock)
 	all := services.New(t, s.node, services.Config{
@@ -70,8 +72,9 @@ func newTestServerWith(t *testing.T, o testcluster.Options) *testServer {
 		Orchestrator: orchestrator.Config{Open: services.FailingKeystores(keystore.ErrConfiguration)},
 	})
 	handler, err := rest.New(rest.Config{Service: all.KMS, Orchestrator: all.Orchestrator, Instance: kms.FormatID(instance), Audit: s.audit, RejectReason: s.rejectReason.Load,
-		Timeout: 10 * time.Minute, // a busy machine can need minutes for an RSA key of 4096 bits
-		Logger:  hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
+		Requests: s.requests,
+		Timeout:  10 * time.Minute, // a busy machine can need minutes for an RSA key of 4096 bits
+		Logger:   hclog.New(&hclog.LoggerOptions{Output: &s.logLines}), ServesKeys: func(*http.Request) bool { return !s.hasNoKeys.Load() }})
 	if err != nil {
 		t.Fatal(err)
 	}

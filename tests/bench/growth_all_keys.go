@@ -71,9 +71,9 @@ func (s *subject) breakIn(ctx context.Context) error {
 	return errorOf(manykeys.WaitForRetirement(ctx, s.cluster, r))
 }
 
-// countExposed wants the number of imported keys, with that of the KMIP adapter.
+// countExposed wants the number of all keys.
 func (s *subject) countExposed() probe {
-	return probe{"cluster exposed", s.manager.commandWithCode("cluster exposed --output json", 1, some, fmt.Sprintf(`"count": %d\b`, s.keys+1))}
+	return probe{"cluster exposed", s.manager.commandWithCode("cluster exposed --output json", 1, some, fmt.Sprintf(`"count": %d\b`, s.allKeys()))}
 }
 
 // jobs returns the commands of a turn, in their order. Each turn adds a version to the generated
@@ -87,7 +87,7 @@ func (s *subject) jobs(turn int) []job {
 	}
 	return []job{
 		{s.countExposed(), nil},
-		{probe{"cluster exposed --ids", s.manager.command("cluster exposed --kind imported-key --ids", s.keys+1, "^[0-9a-f]{8}-")}, nil},
+		{probe{"cluster exposed --ids", s.manager.command("cluster exposed --kind key --ids", s.allKeys(), "^[0-9a-f]{8}-")}, nil},
 		{probe{"kms key rotate --all", s.manager.command("kms key rotate --all", some, ".")}, eachGenerated(func(ctx context.Context, id string) error {
 			_, total, err := k.Versions(ctx, id, 1, 0)
 			return checkCount("versions of key "+id, total, newest, err)

@@ -97,7 +97,7 @@ func (v *raftVault) initialize(ctx context.Context, dir string) (*poster, error)
 		Keys  []string
 		Token string `json:"root_token"`
 	}
-	err = retry(ctx, func() error {
+	err = keepTrying(ctx, func() error {
 		return p.post(ctx, v.url(1, "sys/init"), `{"secret_shares":1,"secret_threshold":1}`, &secrets)
 	})
 	if err != nil {
@@ -105,12 +105,12 @@ func (v *raftVault) initialize(ctx context.Context, dir string) (*poster, error)
 	}
 	p.header.Set("X-Vault-Token", secrets.Token)
 	for node := 1; node <= operational+recovery; node++ {
-		err = errors.Join(err, retry(ctx, func() error {
+		err = errors.Join(err, keepTrying(ctx, func() error {
 			return p.post(ctx, v.url(node, "sys/unseal"), fmt.Sprintf(`{"key":%q}`, secrets.Keys[0]), nil)
 		}))
 	}
 	audit := fmt.Sprintf(`{"type":"file","options":{"file_path":%q}}`, filepath.Join(dir, "audit.log"))
-	if err = errors.Join(err, retry(ctx, func() error { return v.checkVoters(ctx, p) })); err != nil {
+	if err = errors.Join(err, keepTrying(ctx, func() error { return v.checkVoters(ctx, p) })); err != nil {
 		return nil, err
 	}
 	return p, errors.Join(p.post(ctx, v.url(1, "sys/audit/file"), audit, nil),
@@ -126,8 +126,8 @@ func (v *raftVault) checkVoters(ctx context.Context, p *poster) error {
 	return err
 }
 
-// retry calls do until it succeeds, for up to two minutes.
-func retry(ctx context.Context, do func() error) error {
+// keepTrying calls do until it succeeds, for up to two minutes.
+func keepTrying(ctx context.Context, do func() error) error {
 	for began := time.Now(); ; time.Sleep(200 * time.Millisecond) {
 		if err := do(); err == nil || ctx.Err() != nil || time.Since(began) > 2*time.Minute {
 			return err

@@ -105,23 +105,18 @@ const pageChunkSize = 32 << 10
 // keyPage is the collection in the answer to a list of keys. It is a route.Stream.
 type keyPage struct {
 	*kms.Page
-	cursor        string        // of the request
-	encodingSlots chan struct{} // see server
+	cursor string // of the request
+	yield  func() // waits for the next turn, if this one is over
 }
 
 // Send writes a page of keys. A page can have 5,000 keys of 20 KiB, so Send reads and sends one
-// part after the other, and never has all keys in memory. Only as many pages as there are
-// processors are encoded at the same time. A page does not count while its caller reads a part.
+// part after the other, and never has all keys in memory.
 func (page keyPage) Send(w http.ResponseWriter, status int) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	page.encodingSlots <- struct{}{}
-	defer func() { <-page.encodingSlots }()
 	var part bytes.Buffer
 	send := func() error {
-		<-page.encodingSlots
 		_, err := part.WriteTo(w)
-		page.encodingSlots <- struct{}{}
 		return err
 	}
 	metadata := newCollection[keyResource](keyMediaType).withCursor(page.cursor, page.Next).Metadata
@@ -130,6 +125,7 @@ func (page keyPage) Send(w http.ResponseWriter, status int) {
 	fmt.Fprintf(&part, `{"metadata":%s,"resources":[`, head)
 	separator := ""
 	err := page.Each(func(k kms.Key) error {
+		page.yield()
 		raw, err := json.Marshal(toKeyResource(k))
 		if err != nil {
 			return err

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"tumbler/internal/fair"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 	"tumbler/strictjson"
@@ -89,7 +90,8 @@ func (s *server) listKeys(ctx context.Context, r route.Request, _ route.Empty) (
 		return route.Response{}, err
 	}
 	page, err := s.kms.List(ctx, r.Caller, options)
-	return route.Response{Status: http.StatusOK, Body: keyPage{page, options.Cursor, s.encodingSlots}}, err
+	sending := context.WithoutCancel(ctx) // a client may read for longer than a call may take
+	return route.Response{Status: http.StatusOK, Body: keyPage{page, options.Cursor, func() { _ = fair.Yield(sending) }}}, err
 }
 
 // countKeys answers with the number of selected keys on all pages, in the header Key-Total.

@@ -15,7 +15,6 @@ import (
 	"tumbler/internal/service/call"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
-	"tumbler/overload"
 )
 
 const (
@@ -29,9 +28,8 @@ const (
 )
 
 type server struct {
-	kms           *kms.Service
-	ep11          *ep11.Service
-	encodingSlots chan struct{} // has one value for each list of keys that is being encoded now
+	kms  *kms.Service
+	ep11 *ep11.Service
 }
 
 // Protocol returns the protocol for the keys of service, and for the PKCS #11 tokens of tokens.
@@ -39,7 +37,7 @@ func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
 	if service == nil { // the endpoints are only listed, but a nil pointer has no embedded methods to bind
 		service = new(kms.Service)
 	}
-	s := &server{service, tokens, make(chan struct{}, overload.Processors())}
+	s := &server{service, tokens}
 	return &route.Protocol{
 		Prefix:       prefix,
 		Endpoints:    s.endpoints(),

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 var accessListActions = map[fsm.AccessKind]Action{
@@ -36,6 +37,11 @@ func (s *Service) ListAccess(ctx context.Context, caller Caller, q fsm.AccessQue
 		return fsm.AccessPage{}, err
 	}
 	defer c.end()
+	keep := q.Keep
+	q.Keep = func(i fsm.AccessItem) bool {
+		_ = fair.Yield(ctx) // a page has a limit, so it need not end early
+		return keep == nil || keep(i)
+	}
 	page, err := c.view.AccessPage(c.accessScope(), q)
 	if wrong, ok := errors.AsType[fsm.AccessQueryError](err); ok {
 		err = ErrBadQuery.WithDetail("%v", wrong)

@@ -9,6 +9,7 @@ import (
 	"fmt"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 const (
@@ -57,6 +58,7 @@ func (s *Service) Find(ctx context.Context, caller Caller, o FindOptions) (keys 
 	if err != nil {
 		return nil, "", err
 	}
+	query.Yield = func() error { return fair.Yield(ctx) }
 	ids, position, err := c.view.FindKeys(query, after, o.Limit)
 	if err != nil {
 		return nil, "", TranslateError(err)

@@ -11,6 +11,7 @@ import (
 	"tumbler/cryptounit"
 	"tumbler/failpoint"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // Somebody who can write to a node's disk can change every record in that node's copy of the state.
@@ -68,6 +69,7 @@ func (c *call) isAuthentic(record []byte, tag fsm.AuthTag) (bool, error) {
 // hasValidTag is like isAuthentic for a record with this SHA-256. It calls record only if the crypto
 // unit has not authenticated it before.
 func (c *call) hasValidTag(digest fsm.Digest, tag fsm.AuthTag, record func() []byte) (bool, error) {
+	_ = fair.Yield(c.ctx) // lists authenticate each record that they return
 	message := append(append(make([]byte, 0, sha256.BlockSize), digest[:]...), tag[:]...)
 	message = binary.BigEndian.AppendUint32(message, c.view.Retirement().OldestTagVersion())
 	seen := cacheKey{sha256.Sum256(message), c.view.Cluster().Epochs.Current}

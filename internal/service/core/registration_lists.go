@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 const (
@@ -174,7 +175,7 @@ func (l *registrationList) addAllKeys() error {
 	for from := l.key; ; {
 		ids, err := c.view.NextRegisteredKeys(scope, from, registeredKeysAtOnce+1)
 		for i := 0; i < min(len(ids), registeredKeysAtOnce) && err == nil && !l.isDone; i++ {
-			err = cmp.Or(l.addIfVisible(ids[i]), c.ctx.Err())
+			err = cmp.Or(l.addIfVisible(ids[i]), fair.Yield(c.ctx))
 		}
 		if err != nil || l.isDone || len(ids) <= registeredKeysAtOnce {
 			return err

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/ttlv"
 	"tumbler/kms"
 	"tumbler/label"
@@ -83,7 +84,7 @@ func selectObjects(ctx context.Context, c *kms.Call, adapter fsm.ID, q ObjectQue
 			}
 			if !wantsAll {
 				if state, err := peekState(c, id); err != nil || !q.wants(state) {
-					return true, cmp.Or(err, ctx.Err())
+					return true, cmp.Or(err, fair.Yield(ctx))
 				}
 			}
 			ids = append(ids, id)

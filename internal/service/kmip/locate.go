@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/ttlv"
 	"tumbler/kms"
 )
@@ -88,7 +89,7 @@ func (c *call) find(s search) (found []ttlv.Item, err error) {
 	defer view.Close()
 	skip := s.offset
 	visit := func(id fsm.ID) (bool, error) {
-		isMatch, err := true, c.ctx.Err()
+		isMatch, err := true, fair.Yield(c.ctx)
 		if err == nil && (skip == 0 || !s.isIndexed) {
 			isMatch, err = c.matches(id, s.filter)
 		}

@@ -15,6 +15,7 @@ import (
 	"math"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/recordlist"
 	"tumbler/kms"
 )
@@ -201,7 +202,7 @@ func (s *search[T]) candidatesIn(subset *Subset, most int) (*candidates, error) 
 			list := recordlist.List{Parent: parent.ID, Kind: uint8(s.Kind), By: subset.By, Value: value, From: subset.From, Until: subset.Until}
 			count, err := s.State.CountRecords(list, max(0, most-c.count))
 			if err == nil {
-				err = s.ctx.Err()
+				err = fair.Yield(s.ctx)
 			}
 			if err != nil {
 				return c, err

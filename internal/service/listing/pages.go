@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // withOffset answers a query without a cursor.
@@ -85,7 +86,7 @@ func (s *search[T]) walkToOffset() (w *walk, skip int, err error) {
 	w, err = newWalk(s.seeker, s.Order, sources, point{})
 	for ; err == nil && s.ordered.isExact && skip > 0 && w.hasNext(); skip-- {
 		_, err = w.next()
-		err = cmp.Or(err, s.ctx.Err())
+		err = cmp.Or(err, fair.Yield(s.ctx))
 	}
 	return w, skip, err
 }
@@ -209,7 +210,7 @@ func (s *search[T]) loadNext(w *walk, count int) (batch []entry, rows map[fsm.ID
 	ids := map[fsm.ID][]fsm.ID{}
 	for len(batch) < count && w.hasNext() {
 		e, err := w.next()
-		if err = cmp.Or(err, s.ctx.Err()); err != nil {
+		if err = cmp.Or(err, fair.Yield(s.ctx)); err != nil {
 			return nil, nil, err
 		}
 		if parent := e.source.list.Parent; s.HasName == nil || s.HasName(e.sorted) {

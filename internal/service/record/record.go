@@ -31,6 +31,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/kms"
 )
 
@@ -114,7 +115,7 @@ func (k Kind[T]) Each(ctx context.Context, c *kms.Call, ids []fsm.ID, use func(*
 				return err
 			}
 		}
-		if err := errors.Join(c.Authenticate(batch...), ctx.Err()); err != nil {
+		if err := errors.Join(c.Authenticate(batch...), fair.Yield(ctx)); err != nil {
 			return err
 		}
 		for _, stored := range batch {

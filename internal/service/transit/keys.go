@@ -11,6 +11,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/internal/format/transitkey"
 	"tumbler/internal/service/core"
 )
@@ -69,7 +70,7 @@ func (c call) describeTransitKey(key fsm.Key, derivation []byte) (TransitKey, er
 			})
 		}
 		if err == nil || errors.Is(err, fsm.ErrQuarantined) || errors.Is(err, core.ErrSecondSite) { // the other versions still work
-			err = c.Context().Err()
+			err = fair.Yield(c.Context())
 		}
 		if err != nil {
 			return TransitKey{}, core.TranslateError(err)
