@@ -47,6 +47,8 @@ type AccessQuery struct {
 	Managers bool
 	// Keep, if set, is a search. A page ends after 10,000 items, however few of them Keep accepts.
 	Keep func(AccessItem) bool
+	// Yield, if set, is called before each item is read. Its error ends the call.
+	Yield func() error
 }
 
 // AccessPage is the answer to an AccessQuery. Its API keys have no hash.
@@ -285,6 +287,12 @@ func (v *View) AccessPage(s AccessScope, q AccessQuery) (page AccessPage, _ erro
 
 // itemOfPage reads a candidate, and reports whether it belongs on the page.
 func (v *View) itemOfPage(r *accessReader, q AccessQuery, c accessCandidate) (AccessItem, bool) {
+	if q.Yield != nil && r.err == nil {
+		r.err = q.Yield()
+	}
+	if r.err != nil {
+		return AccessItem{}, false
+	}
 	i, isListed, err := readListed(r.from, c.accessEntry, c.record)
 	r.err, i.APIKey.Hash = cmp.Or(r.err, err), [32]byte{}
 	if !isListed || q.Kind == AccessSessions && i.Session.Index < v.control.retirement.BreakIn.Index || q.Keep != nil && !q.Keep(i) {

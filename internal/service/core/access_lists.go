@@ -37,11 +37,7 @@ func (s *Service) ListAccess(ctx context.Context, caller Caller, q fsm.AccessQue
 		return fsm.AccessPage{}, err
 	}
 	defer c.end()
-	keep := q.Keep
-	q.Keep = func(i fsm.AccessItem) bool {
-		_ = fair.Yield(ctx) // a page has a limit, so it need not end early
-		return keep == nil || keep(i)
-	}
+	q.Yield = func() error { return fair.Yield(ctx) }
 	page, err := c.view.AccessPage(c.accessScope(), q)
 	if wrong, ok := errors.AsType[fsm.AccessQueryError](err); ok {
 		err = ErrBadQuery.WithDetail("%v", wrong)

@@ -228,13 +228,13 @@ func (l *registrationList) addRecords(key *fsm.Key, after string) error {
 		place, isSelected := placeInRecord+resource, l.selectsResource(resource)
 		if !isSelected || l.PreventKeyDeletion == nil && (l.selected < l.Offset || l.isFull()) {
 			l.pass(place, isSelected)
-			return !l.isDone, nil
+			return !l.isDone, fair.Yield(l.call.ctx)
 		}
 		record, r, err := l.call.readRegistration(key, resource)
 		if err == nil && l.pass(place, record.Revision != 0 && l.selectsSettings(r)) {
 			records, l.page.Registrations = append(records, record), append(l.page.Registrations, l.call.registrationOf(key, r))
 		}
-		return !l.isDone, err
+		return !l.isDone, cmp.Or(err, fair.Yield(l.call.ctx))
 	})
 	if err != nil {
 		return err
