@@ -164,7 +164,7 @@ func newLister(ctx context.Context, v *fsm.View, q Query) (l *lister, err error)
 	if q.Kind != "" {
 		l.limit = pageSize
 	}
-	l.lockout, err = v.Lockout()
+	l.lockout, err = v.StoredLockout()
 	return l, err
 }
 

@@ -35,14 +35,32 @@ func (l *lister) addCluster() {
 	}
 }
 
+// addAPIKeys adds the stolen API keys. It reads the records only of those that the answer names.
+func (l *lister) addAPIKeys() error {
+	g := l.groups[apiKey]
+	if g == nil {
+		return nil
+	}
+	whole, err := l.view.Lockout()
+	slices.SortFunc(whole.APIKeys, func(a, b fsm.ID) int { return slices.Compare(a[:], b[:]) })
+	for _, id := range whole.APIKeys {
+		if len(g.Items) >= l.limit {
+			g.Count++
+		} else if id.String() > l.After {
+			k, err := l.view.APIKey(id)
+			if err != nil {
+				return err
+			}
+			l.add(apiKey, id, k.Name, "tumbler kms apikey delete {}")
+		}
+	}
+	return err
+}
+
 // addAccess adds API keys, issuers, join tokens and the import token.
 func (l *lister) addAccess() error {
-	for _, id := range l.lockout.APIKeys {
-		k, err := l.view.APIKey(id)
-		if err != nil {
-			return err
-		}
-		l.add(apiKey, id, k.Name, "tumbler kms apikey delete {}")
+	if err := l.addAPIKeys(); err != nil {
+		return err
 	}
 	for _, name := range l.lockout.Issuers {
 		l.add(issuer, name, "for the sign-in of workloads", "tumbler kms issuer delete {}")
