@@ -18,6 +18,8 @@ const (
 	indexOfSignIns    indexID = 4
 	indexOfSessions   indexID = 5
 	indexOfRegistered indexID = 6
+
+	indexOfSignedOrders indexID = 7
 )
 
 // onlineIndexes describes the indexes that a running cluster builds after an upgrade. To add one:
@@ -41,6 +43,8 @@ var onlineIndexes = [...]onlineIndex{
 		prefixes: []byte{prefixAccessList, prefixAccessCount}, add: (*tx).indexAccessRecord},
 	indexOfRegistered: {name: "registrations", level: IndexLevel, records: prefixRegistered,
 		prefixes: []byte{prefixRegisteredIn}, add: (*tx).indexRegistered},
+	indexOfSignedOrders: {name: "orders", level: IndexLevel, records: prefixOrder,
+		prefixes: []byte{prefixSignedOrder}, add: decoding((*tx).indexSignedOrder)},
 }
 
 // onlineIndex is a row of onlineIndexes.

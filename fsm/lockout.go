@@ -83,13 +83,32 @@ func (v *View) StoredLockout() (l Lockout, err error) {
 // KeysAfter calls f for each KMS key that is not destroyed and has a higher id than after, by id,
 // until f returns false or an error.
 func (v *View) KeysAfter(after ID, f func(Key) (bool, error)) error {
-	lower, upper := dbKey(prefixKey, after[:], []byte{0}), prefixEnd(dbKey(prefixKey))
-	return scanRange(v.snap.get(), lower, upper, func(key, value []byte) (bool, error) {
-		var k Key
-		if err := decodeRecord(key, value, &k); err != nil || !(KeyFilter{}).matches(&k) {
-			return true, err
+	return v.KeyRecordsAfter(after, func(k Key) (bool, error) {
+		if !(KeyFilter{}).matches(&k) {
+			return true, nil
 		}
 		return f(k)
+	})
+}
+
+// KeyRecordsAfter is like KeysAfter for the keys of all classes and states, also purged ones. So f
+// can limit how many records are read.
+func (v *View) KeyRecordsAfter(after ID, f func(Key) (bool, error)) error {
+	return eachRecordAfter(v.snap.get(), prefixKey, after, f)
+}
+
+// VaultRecordsAfter is like KeyRecordsAfter for the records of all services.
+func (v *View) VaultRecordsAfter(after ID, f func(VaultRecord) (bool, error)) error {
+	return eachRecordAfter(v.snap.get(), prefixVaultRecord, after, f)
+}
+
+func eachRecordAfter[T any](from reader, prefix byte, after ID, f func(T) (bool, error)) error {
+	return scanRange(from, dbKey(prefix, after[:], []byte{0}), prefixEnd(dbKey(prefix)), func(key, value []byte) (bool, error) {
+		record, err := asRecord[T](key, value)
+		if err != nil {
+			return false, err
+		}
+		return f(record)
 	})
 }
 

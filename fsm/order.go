@@ -125,9 +125,12 @@ func (c *controlState) checkOrder(o *order.Order, at Time) error {
 }
 
 func (t *tx) recordOrder(o *order.Order, digest Digest, c *SubmitOrder, administrators []byte) {
-	t.put(dbKey(prefixOrder, digest[:]), OrderRecord{
+	key, record := dbKey(prefixOrder, digest[:]), OrderRecord{
 		Number: o.Number, Digest: digest, Kind: o.Kind.String(), Order: c.Order, At: c.At, Administrators: administrators,
-	})
+	}
+	if t.put(key, record); t.isIndexed(indexOfSignedOrders, key) {
+		t.indexSignedOrder(&record)
+	}
 }
 
 // relateOrder notes in the record of the open order that the order digest changes it.

@@ -34,6 +34,8 @@ const (
 	prefixResult     byte = 'q' // log index → resultRecord
 	prefixUnitOrder  byte = 'w' // number of an order that each unit applies on its own → its digest
 
+	prefixSignedOrder byte = '9' // number and digest of an order that is not derived → OrderRecord.Kind
+
 	prefixInstance   byte = 'g' // nothing → InstanceSettings
 	prefixKeyRing    byte = '5' // see ringKey
 	prefixSchedule   byte = 'y' // months of the rotation policy, time of the current version, key id → expiration date of the key (unsigned varint)

@@ -25,15 +25,21 @@ func movableRetiredKeys(from reader, cluster *Cluster) ([]RetiredKey, error) {
 	if err != nil {
 		return nil, err
 	}
-	rotations, err := getRecords[Rotation](from, dbKey(prefixRotation))
+	replacedBy := map[Pattern]*Rotation{} // the last one: key parts can bring a master key back
+	for _, k := range cluster.Retired {
+		replacedBy[k.Pattern] = nil
+	}
+	missing := len(replacedBy)
+	err = eachRotation(from, func(r Rotation) bool {
+		later, isRetired := replacedBy[r.OldPattern]
+		if isRetired && later == nil && r.CutoverAt != 0 && r.Params.Kind == order.Rotate.String() {
+			replacedBy[r.OldPattern] = &r
+			missing--
+		}
+		return missing > 0
+	})
 	if err != nil {
 		return nil, err
-	}
-	replacedBy := map[Pattern]*Rotation{} // the last one: key parts can bring a master key back
-	for i, r := range rotations {
-		if r.CutoverAt != 0 && r.Params.Kind == order.Rotate.String() {
-			replacedBy[r.OldPattern] = &rotations[i]
-		}
 	}
 	var movable []RetiredKey
 	for _, k := range cluster.Retired {

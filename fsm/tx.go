@@ -113,6 +113,9 @@ func (t *tx) addOp(key []byte, op func(*pebble.Batch) error) {
 		t.ops = map[byte][]func(*pebble.Batch) error{}
 	}
 	t.store.records.noteChange(key, t.index)
+	if isCounted(key[0]) {
+		t.store.records.noteChange(key[:1], t.index)
+	}
 	t.ops[key[0]] = append(t.ops[key[0]], op)
 }
 

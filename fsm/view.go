@@ -303,11 +303,20 @@ func (v *View) CurrentBlob(n uint64) ([]byte, error) {
 
 // QuarantinedBlobs returns how many blobs are in quarantine.
 func (v *View) QuarantinedBlobs() (count uint64, err error) {
-	err = scanPrefix(v.snap.get(), []byte{prefixQuarantine}, func(_, _ []byte) (bool, error) {
-		count++
-		return true, nil
-	})
-	return count, err
+	return v.countRecords(prefixQuarantine)
+}
+
+// isCounted reports whether countRecords works for a prefix.
+func isCounted(prefix byte) bool { return prefix == prefixQuarantine || prefix == prefixRotation }
+
+// countRecords returns the number of records with a prefix. The cache keeps it under the bare
+// prefix until a command changes one of them.
+func (v *View) countRecords(prefix byte) (uint64, error) {
+	var count uint64
+	scan := func(from reader, prefix []byte) ([]byte, error) {
+		return nil, scanPrefix(from, prefix, func(_, _ []byte) (bool, error) { count++; return true, nil })
+	}
+	return getCachedWith(v, dbKey(prefix), scan, func(_, _ []byte) (uint64, error) { return count, nil })
 }
 
 // Blobs calls f for each blob of an epoch with a number of at least from and less than to, in

@@ -188,6 +188,10 @@ func logEntry(e storage.LogEntry) client.LogEntry {
 	return out
 }
 
+// maxUndecryptable is how many keys the answer of a dry run names. A unit with another master key
+// decrypts none of millions.
+const maxUndecryptable = 10_000
+
 // DryRun lets this node's unit decrypt every blob of the current epoch.
 func (n adminBackend) DryRun(ctx context.Context) (client.DryRun, error) {
 	view, err := n.store.View()
@@ -198,17 +202,25 @@ func (n adminBackend) DryRun(ctx context.Context) (client.DryRun, error) {
 	counts := view.KeyCounts()
 	out := client.DryRun{Keys: client.KeyCounts{SystemInternal: counts[0], KMS: counts[1], EP11: counts[2]}, Undecryptable: []client.SuspectBlob{},
 		Problems: []client.Error{}}
-	start := time.Now()
+	start, failed := time.Now(), uint64(0)
 	err = view.Blobs(view.CurrentEpoch(), 1, view.Cluster().NextBlob, func(number uint64, blob []byte) (bool, error) {
 		if err := n.unit.Check(blob); err != nil {
 			n.damaged.add(number)
-			out.Undecryptable = append(out.Undecryptable, client.SuspectBlob{Number: number, Key: blobKeyID(blob)})
+			if failed++; failed <= maxUndecryptable {
+				out.Undecryptable = append(out.Undecryptable, client.SuspectBlob{Number: number, Key: blobKeyID(blob)})
+			}
 			return true, ctx.Err()
 		}
 		out.Decrypted++
 		return true, ctx.Err()
 	})
 	out.Seconds = time.Since(start).Seconds()
+	if failed > maxUndecryptable {
+		out.Problems = append(out.Problems, client.Error{Code: client.CodeConflict,
+			Message: fmt.Sprintf("crypto unit %d cannot decrypt %s keys, and only the first %s are listed",
+				n.config.Number, client.FormatCount(failed), client.FormatCount(maxUndecryptable)),
+			Hint: "run `tumbler tke cryptounit-compare` and `tumbler cluster digest`"})
+	}
 	return out, err
 }
 

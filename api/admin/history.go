@@ -28,8 +28,8 @@ func (s *Server) rotations(ctx context.Context, r request) (out client.Rotations
 	find := strings.ToLower(strings.TrimSuffix(r.URL.Query().Get("find"), "...")) // as tables show it
 	err = s.viewLinearizable(ctx, func(v *fsm.View) error {
 		var page historyPage
-		err := v.EachRotation(func(r fsm.Rotation) bool {
-			if r.Number < before && (find == "" || isNamedBy(r, find)) {
+		err := eachCandidate(v, before, find, func(r fsm.Rotation) bool {
+			if find == "" || isNamedBy(r, find) {
 				page.add(r)
 			}
 			return ctx.Err() == nil
@@ -43,8 +43,24 @@ func (s *Server) rotations(ctx context.Context, r request) (out client.Rotations
 	return out, err
 }
 
+// eachCandidate visits the rotations that a list may need, the newest first. Only a search for the
+// beginning of a digest or pattern reads all of them.
+func eachCandidate(v *fsm.View, before uint64, find string, more func(fsm.Rotation) bool) error {
+	switch {
+	case find == "":
+		return v.EachRotationBefore(before, shownRotations+1, more)
+	case len(find) < minHashDigits:
+		number, _ := strconv.ParseUint(find, 10, 64) // no order has the number 0
+		return v.EachRotationBefore(min(before, number+1), 1, func(r fsm.Rotation) bool { more(r); return false })
+	}
+	return v.EachRotationBefore(before, math.MaxInt, more)
+}
+
+// minHashDigits is how many digits of a digest or pattern a search needs.
+const minHashDigits = 8
+
 func isNamedBy(r fsm.Rotation, word string) bool {
-	return word == strconv.FormatUint(r.Number, 10) || len(word) >= 8 &&
+	return word == strconv.FormatUint(r.Number, 10) || len(word) >= minHashDigits &&
 		(strings.HasPrefix(hexText(r.Order), word) || strings.HasPrefix(hexText(r.OldPattern), word))
 }
 

@@ -29,6 +29,13 @@ func TestHistoryUnderAStandingOrder(t *testing.T) {
 		}
 		w.AdvanceUntil(func(r fsm.Rotation) bool { return !r.State.Open() })
 	}
+	view := w.View()
+	defer view.Close()
+	var read []uint64
+	err := view.EachRotationBefore(40, 2, func(r fsm.Rotation) bool { read = append(read, r.Number); return true })
+	if err != nil || len(read) != 4 || read[2] != 3 || read[3] != 1 {
+		t.Errorf("a list of two derived rotations reads those of the orders %v (%v)", read, err)
+	}
 	list, err := w.client.Rotations(t.Context())
 	if err != nil || len(list.Rotations) != shownRotations+2 || list.Rotations[shownRotations].Order.Number != 3 {
 		t.Fatalf("got %d rotations, %v", len(list.Rotations), err)

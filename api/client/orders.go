@@ -91,8 +91,8 @@ func (c *Client) Approve(ctx context.Context, digest string, approval []byte) (R
 type DryRun struct {
 	Ready         bool          `json:"ready"`
 	Keys          KeyCounts     `json:"keys"`
-	Decrypted     uint64        `json:"decrypted"` // number of keys that could be decrypted
-	Undecryptable []SuspectBlob `json:"undecryptable"`
+	Decrypted     uint64        `json:"decrypted"`              // number of keys that could be decrypted
+	Undecryptable []SuspectBlob `json:"undecryptable"`          // at most 10,000; Problems says if there are more
 	Problems      []Error       `json:"problems"`               // why the cluster would reject an order for a rotation
 	NotEnrolled   []uint32      `json:"not_enrolled,omitempty"` // numbers of the units that would not take part, since they are not enrolled
 	Seconds       float64       `json:"seconds"`                // time in which one unit has decrypted all keys
