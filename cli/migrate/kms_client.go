@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -144,6 +145,11 @@ func getAll[T any](ctx context.Context, o *oldService, what, path string, idOf f
 		if err != nil {
 			return nil, err
 		}
+		if offset == 0 && len(page) == itemsInPage { // the list has several pages
+			if whole, ok, err := getWithCursors(ctx, o, what, path, idOf); ok || err != nil {
+				return whole, err
+			}
+		}
 		if offset > 0 && (len(page) == 0 || !known[idOf(page[0])]) {
 			if offset, stepsBack = max(0, offset-itemsInPage/2), stepsBack+1; stepsBack > maxStepsBack {
 				return nil, fmt.Errorf("in the old service, %s: the pages do not fit together", what)
@@ -156,7 +162,7 @@ func getAll[T any](ctx context.Context, o *oldService, what, path string, idOf f
 			}
 		}
 		if len(all) > maxItems {
-			return nil, fmt.Errorf("in the old service, %s: the list has more than %s entries", what, command.FormatCount(maxItems))
+			return nil, errListTooLong(what)
 		}
 		// A service may give fewer than it is asked for, so a short page need not be the last. One
 		// that ignores the offset gives the same page again.
@@ -164,6 +170,36 @@ func getAll[T any](ctx context.Context, o *oldService, what, path string, idOf f
 			return all, nil
 		}
 	}
+}
+
+func errListTooLong(what string) error {
+	return fmt.Errorf("in the old service, %s: the list has more than %s entries", what, command.FormatCount(maxItems))
+}
+
+// getWithCursors is getAll for an old service that is a Tumbler, where a page at an offset costs as
+// much as all pages before it. ok is false if the service rejects or ignores a cursor.
+func getWithCursors[T any](ctx context.Context, o *oldService, what, path string, idOf func(T) string) (all []T, ok bool, err error) {
+	known := map[string]bool{}
+	for cursor, pages := "start", 0; cursor != ""; pages++ {
+		var page kmsclient.Collection[T]
+		query := fmt.Sprintf("limit=%d&cursor=%s", itemsInPage, url.QueryEscape(cursor))
+		err := o.call(ctx, kmsclient.Request{What: what, Method: http.MethodGet, Path: path + query}, &page)
+		switch {
+		case err != nil && kmsclient.RefusalIn(err).Status == 0:
+			return nil, false, err
+		case err != nil, !page.Metadata.HasCursors, page.Metadata.NextCursor == cursor:
+			return nil, false, nil
+		}
+		for _, item := range page.Resources {
+			if id := idOf(item); !known[id] {
+				known[id], all = true, append(all, item)
+			}
+		}
+		if cursor = page.Metadata.NextCursor; max(len(all), pages) > maxItems {
+			return nil, false, errListTooLong(what)
+		}
+	}
+	return all, true, nil
 }
 
 // oldKey is a key in a list of the old service.

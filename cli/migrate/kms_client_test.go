@@ -94,3 +94,30 @@ func TestTheStatusObjectsToAllThatTheClusterKnows(t *testing.T) {
 		}
 	}
 }
+
+func TestALongListOfATumblerIsReadWithCursors(t *testing.T) {
+	var list []int
+	for n := range 5 * itemsInPage {
+		list = append(list, n)
+	}
+	for _, hasCursors := range []bool{true, false} {
+		var skipped atomic.Int64
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			first, _ := strconv.Atoi(r.FormValue("offset") + r.FormValue("cursor"))
+			end, metadata := min(first+itemsInPage, len(list)), fields{"collectionType": "a", "cursors": r.Form.Has("cursor")}
+			switch {
+			case !r.Form.Has("cursor"):
+				skipped.Add(int64(first))
+			case !hasCursors:
+				w.WriteHeader(http.StatusBadRequest)
+			case end < len(list):
+				metadata["nextCursor"] = strconv.Itoa(end)
+			}
+			_ = json.NewEncoder(w).Encode(fields{"access_token": "a", "expires_in": 60, "metadata": metadata, "resources": list[first:end]})
+		}))
+		got, err := getAll(t.Context(), oldServiceAt(server.URL), "listing", "/keys?", strconv.Itoa)
+		if server.Close(); err != nil || !slices.Equal(got, list) || hasCursors != (skipped.Load() == 0) {
+			t.Errorf("cursors %t: %d keys, %d skipped, %v", hasCursors, len(got), skipped.Load(), err)
+		}
+	}
+}

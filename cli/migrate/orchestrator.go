@@ -45,7 +45,7 @@ type orchestratorMove struct {
 	kms *kmsMove
 	to  *client.KMS
 
-	hasRoles map[string]bool   // by key ring; nil until hasOwnRoles has read the API keys
+	hasRoles map[string]bool // by key ring; nil until hasOwnRoles has read the API keys
 	here     map[shelf][]client.Entry
 	isLocked map[string]bool   // by the id here, see blueprint.isLocked
 	vaultIDs map[string]string // of the copies, by the old ids
@@ -188,18 +188,17 @@ func (m *orchestratorMove) readCluster(ctx context.Context, i *command.Invocatio
 }
 
 func (m *orchestratorMove) belongsToOthers(ctx context.Context, ring string) (bool, error) {
-	for offset := 0; ; {
-		keys, err := m.to.List(ctx, client.ListOptions{KeyRing: ring, Offset: offset, Limit: recordsInPage})
-		if err != nil || slices.ContainsFunc(keys, func(k client.Key) bool { return k.CopiedFrom == m.kms.from.instance }) {
+	hasKeys := false
+	for page, err := range m.to.Pages(ctx, client.ListOptions{KeyRing: ring, Limit: keysInOwnPage}) {
+		if err != nil || slices.ContainsFunc(page.Keys, func(k client.Key) bool { return k.CopiedFrom == m.kms.from.instance }) {
 			return false, err
 		}
-		if offset += len(keys); len(keys) == 0 {
-			if offset > 0 {
-				return true, nil
-			}
-			return m.hasOwnRoles(ctx, ring)
-		}
+		hasKeys = hasKeys || len(page.Keys) > 0
 	}
+	if hasKeys {
+		return true, nil
+	}
+	return m.hasOwnRoles(ctx, ring)
 }
 
 // hasOwnRoles tells the empty key ring of a team from one that an interrupted run has made.

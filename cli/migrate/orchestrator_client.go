@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 	"slices"
 
 	"tumbler/api/client"
@@ -134,6 +135,11 @@ func listRecords[T interface{ record() oldRecord }](ctx context.Context, o *oldO
 		for known := map[string]bool{}; ; {
 			before := len(all)
 			page, total, err := pageOfRecords[T](ctx, o, name, fmt.Sprintf("limit=%d&offset=%d%s", recordsInPage, max(0, before-1), filter))
+			if before == 0 && (len(page) < total || kmsclient.RefusalIn(err).Status == http.StatusBadRequest) { // the list is long
+				if whole, ok, err := recordsWithCursors[T](ctx, o, name, filter); ok || err != nil {
+					return whole, err
+				}
+			}
 			if err != nil {
 				return nil, err
 			}
@@ -156,6 +162,37 @@ func listRecords[T interface{ record() oldRecord }](ctx context.Context, o *oldO
 	return nil, fmt.Errorf("in the old service, the pages of the %s do not fit together. If programs keep changing them, pause those", name)
 }
 
+// recordsWithCursors is like getWithCursors for a list of the orchestrator with several pages.
+func recordsWithCursors[T interface{ record() oldRecord }](ctx context.Context, o *oldOrchestrator, name, filter string) (all []T, ok bool, err error) {
+	known := map[string]bool{}
+	for cursor, pages := "start", 0; cursor != ""; pages++ {
+		var answer map[string]json.RawMessage
+		path := fmt.Sprintf("/%s?limit=%d&cursor=%s%s", name, recordsInPage, url.QueryEscape(cursor), filter)
+		err := o.get(ctx, "listing the "+name, path, "", &answer)
+		if err != nil && kmsclient.RefusalIn(err).Status == 0 {
+			return nil, false, err
+		}
+		var next string
+		_ = json.Unmarshal(answer["next_cursor"], &next) // the last page has none
+		if err != nil || pages == 0 && next == "" || next == cursor {
+			return nil, false, nil
+		}
+		page, err := recordsIn[T](answer, name)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, r := range page {
+			if id := r.record().ID; !known[id] {
+				known[id], all = true, append(all, r)
+			}
+		}
+		if cursor = next; max(len(all), pages) > maxRecords {
+			return nil, false, fmt.Errorf("the old service has more than the %d %s that this command reads", maxRecords, name)
+		}
+	}
+	return all, true, nil
+}
+
 func pageOfRecords[T interface{ record() oldRecord }](ctx context.Context, o *oldOrchestrator, name, query string) (page []T, total int, err error) {
 	var answer map[string]json.RawMessage
 	switch err := o.get(ctx, "listing the "+name, "/"+name+"?"+query, "", &answer); {
@@ -166,11 +203,17 @@ func pageOfRecords[T interface{ record() oldRecord }](ctx context.Context, o *ol
 	case total > maxRecords:
 		return nil, 0, fmt.Errorf("the old service has %d %s, and this command reads at most %d", total, name, maxRecords)
 	}
+	page, err = recordsIn[T](answer, name)
+	return page, total, err
+}
+
+// recordsIn returns the list with this name in an answer.
+func recordsIn[T interface{ record() oldRecord }](answer map[string]json.RawMessage, name string) (page []T, _ error) {
 	if err := json.Unmarshal(answer[name], &page); err != nil {
-		return nil, 0, fmt.Errorf("in the old service, the list of %s has an unknown form: %w", name, err)
+		return nil, fmt.Errorf("in the old service, the list of %s has an unknown form: %w", name, err)
 	}
 	if slices.ContainsFunc(page, func(r T) bool { _, isID := service.ParseID(r.record().ID); return !isID }) {
-		return nil, 0, fmt.Errorf("in the old service, one of the %s has an id that is no UUID", name)
+		return nil, fmt.Errorf("in the old service, one of the %s has an id that is no UUID", name)
 	}
-	return page, total, nil
+	return page, nil
 }

@@ -24,7 +24,7 @@ func TestNoRecordOfAnOrchestratorIsSkipped(t *testing.T) {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			offset, _ := strconv.Atoi(r.FormValue("offset"))
 			limit, _ := strconv.Atoi(r.FormValue("limit"))
-			if r.Method == http.MethodGet {
+			if r.Form.Has("offset") {
 				requests++
 			}
 			if offset > 0 && c.changes > 0 { // two records go and one comes
@@ -37,6 +37,23 @@ func TestNoRecordOfAnOrchestratorIsSkipped(t *testing.T) {
 		if (err != nil) != (c.changes > 0) || err == nil && !slices.Equal(got, list) || requests != c.requests {
 			t.Errorf("%+v: %d records after %d requests, %v", c, len(got), requests, err)
 		}
+	}
+}
+
+func TestTheRecordsOfATumblerAreReadWithCursors(t *testing.T) {
+	list := []oldRecord{{ID: "0b9f0a1c-6c1e-4d55-9d0e-000000000001"}, {ID: "0b9f0a1c-6c1e-4d55-9d0e-000000000002"}}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_ = json.NewEncoder(w).Encode(map[string]fields{
+			"":      {"access_token": "a", "expires_in": 600, "total_count": 2, "templates": list[:1]},
+			"start": {"templates": list[:1], "next_cursor": "a+b"},
+			"a+b":   {"templates": list[:0], "next_cursor": "c"},
+			"c":     {"templates": list[1:]},
+		}[r.FormValue("cursor")])
+	}))
+	defer server.Close()
+	got, err := listRecords[oldRecord](t.Context(), &oldOrchestrator{client: oldServiceAt(server.URL).client}, "templates", "")
+	if err != nil || !slices.Equal(got, list) {
+		t.Errorf("got %v, %v", got, err)
 	}
 }
 

@@ -12,7 +12,11 @@ import (
 	"tumbler/cli/command"
 )
 
-const keysInTable = 50
+const (
+	keysInTable   = 50
+	keysInOwnPage = 2000 // of a list of this cluster
+	callsPerPage  = 50   // so many calls for one key take about as long as such a page
+)
 
 // unknowns is what no count of the cluster can show.
 var unknowns = []string{
@@ -113,22 +117,53 @@ func showStatus(ctx context.Context, i *command.Invocation) error {
 
 // addMissingKeys objects to the keys of the old service that have no copy here.
 func (r *statusResult) addMissingKeys(ctx context.Context, here *client.KMS, keys []oldKey, instance string) error {
-	rootKeys := copiesFrom(r.MigrationStatus, instance)
+	rootKeys, standard := copiesFrom(r.MigrationStatus, instance), map[string]string{}
 	for _, k := range keys {
-		if k.State == client.KeyDestroyed || rootKeys[k.ID].ID != "" {
-			continue
+		switch {
+		case k.State == client.KeyDestroyed || rootKeys[k.ID].ID != "":
+		case k.Extractable:
+			standard[k.ID] = k.Name
+		default:
+			r.MissingKeys = append(r.MissingKeys, k.Name)
 		}
-		if k.Extractable {
-			if ours, err := here.Metadata(ctx, k.ID); err == nil && ours.Extractable && ours.CopiedFrom == instance {
-				continue
-			} else if err != nil && !client.HasReason(err, "KEY_NOT_FOUND_ERR") {
-				return err
-			}
-		}
-		r.MissingKeys = append(r.MissingKeys, k.Name)
 	}
+	if err := dropCopied(ctx, here, standard, instance); err != nil {
+		return err
+	}
+	r.MissingKeys = slices.AppendSeq(r.MissingKeys, maps.Values(standard))
 	if slices.Sort(r.MissingKeys); len(r.MissingKeys) > 0 {
 		r.Answer, r.Objections = answerNotYet, append(r.Objections, "Keys of the old service that have no copy here: "+someOf(r.MissingKeys))
+	}
+	return nil
+}
+
+// dropCopied removes the standard keys that have a copy here from a map of names by id. It lists
+// this cluster's keys, until it is cheaper to ask for each key that is left.
+func dropCopied(ctx context.Context, here *client.KMS, names map[string]string, instance string) error {
+	drop := func(keys ...client.Key) {
+		for _, k := range keys {
+			if k.Extractable && k.CopiedFrom == instance {
+				delete(names, k.ID)
+			}
+		}
+	}
+	if len(names) > callsPerPage {
+		states := []int{client.KeyPreActive, client.KeyActive, client.KeySuspended, client.KeyDeactivated, client.KeyDestroyed}
+		pagesLeft := len(names) / callsPerPage
+		for page, err := range here.Pages(ctx, client.ListOptions{States: states, Limit: keysInOwnPage}) {
+			if drop(page.Keys...); err != nil || page.Next == "" {
+				return err
+			}
+			if pagesLeft--; pagesLeft == 0 || len(names) == 0 {
+				break
+			}
+		}
+	}
+	for id := range names {
+		k, err := here.Metadata(ctx, id)
+		if drop(k); err != nil && !client.HasReason(err, "KEY_NOT_FOUND_ERR") {
+			return err
+		}
 	}
 	return nil
 }

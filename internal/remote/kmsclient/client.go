@@ -220,6 +220,10 @@ type Collection[T any] struct {
 		Type  string `json:"collectionType"`
 		Total int    `json:"collectionTotal"`
 		All   uint32 `json:"totalCount,omitempty"` // on all pages
+
+		// Only Tumbler sets these, and only if the request has a cursor.
+		HasCursors bool   `json:"cursors,omitempty"`
+		NextCursor string `json:"nextCursor,omitempty"`
 	} `json:"metadata"`
 	Resources []T `json:"resources"`
 }
