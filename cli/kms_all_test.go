@@ -17,7 +17,7 @@ func TestAPurgeBetweenTwoPagesHidesNoKey(t *testing.T) {
 	f.serveKMS()
 	keys := make([]client.Key, 5200)
 	for n := range keys {
-		keys[n] = client.Key{ID: strconv.Itoa(n), KeyVersion: &client.KeyVersion{Number: 1}}
+		keys[n] = client.Key{ID: strconv.Itoa(10_000 + n), KeyVersion: &client.KeyVersion{Number: 1}}
 	}
 	left := keys
 	// A pattern with a host comes before that of serveKMS.

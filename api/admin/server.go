@@ -139,7 +139,7 @@ func (s *Server) endpoints() []endpoint {
 		route("POST", "/cluster/takeover", Operator, s.limitConcurrency(handleJSON(s, s.takeOver))),
 		route("GET", "/cluster/profile", Operator, handleNoBody(s, s.profile), "seconds"),
 		route("GET", "/cluster/backups", Auditor, s.limitConcurrency(handleNoBody(s, s.keptBackups))),
-		route("GET", "/cluster/exposed", Operator, s.takeTurns(handleNoBody(s, s.exposed)), "kind", "after"),
+		route("GET", "/cluster/exposed", Operator, s.takeTurns(handleNoBody(s, s.exposed)), "kind", "after", "cursor"),
 		route("GET", "/cluster/tokens", Auditor, s.limitConcurrency(handleNoBody(s, s.tokens))),
 		route("POST", "/cluster/tokens", Operator, s.limitConcurrency(handleJSON(s, s.createToken))),
 		route("DELETE", "/cluster/tokens/{id}", Operator, handleNoBody(s, s.revokeToken)),

@@ -45,3 +45,22 @@ func (c *Client) Exposure(ctx context.Context, kind, after string) (Exposure, er
 	r := request{method: http.MethodGet, path: "/cluster/exposed", query: query, timeout: noTimeout}
 	return call[Exposure](ctx, c, r, nil)
 }
+
+// ExposurePage is the part of an Exposure that one call has found. Groups has every kind that was
+// asked for, also with a count of 0. The counts of all pages add up to those of the whole list.
+type ExposurePage struct {
+	Exposure
+	NextCursor string `json:"next_cursor,omitempty"` // "": this is the last page
+	Records    uint64 `json:"records,omitempty"`     // how many keys and objects the node has read
+}
+
+// ExposurePage is like Exposure, but its time does not grow with the number of keys. cursor is
+// "start", or NextCursor of the previous page from any node. A page before the last one may have no
+// items. A node of a release without cursors answers with CodeInvalidRequest.
+func (c *Client) ExposurePage(ctx context.Context, kind, cursor string) (ExposurePage, error) {
+	query := url.Values{"cursor": {cursor}}
+	if kind != "" {
+		query.Set("kind", kind)
+	}
+	return call[ExposurePage](ctx, c, request{method: http.MethodGet, path: "/cluster/exposed", query: query}, nil)
+}

@@ -115,20 +115,33 @@ func (r Resources[T, F]) List(ctx context.Context, filter url.Values) ([]T, erro
 func (r Resources[T, F]) listWithCursor(ctx context.Context, filter url.Values) ([]T, error) {
 	all := []T{}
 	for cursor := "start"; cursor != ""; {
-		query := url.Values{"limit": {strconv.Itoa(maxPage)}}
-		maps.Copy(query, filter)
-		query.Set("cursor", cursor)
-		answer, err := callFor[map[string]json.RawMessage](ctx, r.kms, request{method: http.MethodGet, path: r.name, query: query}, nil)
-		if err != nil {
+		page, next, err := r.pageAt(ctx, filter, cursor)
+		if all, cursor = append(all, page...), next; err != nil {
 			return all, err
 		}
-		var page []T
-		if page, cursor, err = decodeCursorPage[T](answer, r.name); err != nil {
-			return all, err
-		}
-		all = append(all, page...)
 	}
 	return all, nil
+}
+
+// Page returns a part of what List returns. cursor is "" for the first page, and next is "" after
+// the last one. A page may be empty. If the node has no cursor for the list, the first page has all.
+func (r Resources[T, F]) Page(ctx context.Context, filter url.Values, cursor string) (page []T, next string, err error) {
+	page, next, err = r.pageAt(ctx, filter, cmp.Or(cursor, firstCursor))
+	if cursor == "" && HasReason(err, reasonBadQuery) {
+		page, err = r.list(ctx, r.name, filter)
+	}
+	return page, next, err
+}
+
+func (r Resources[T, F]) pageAt(ctx context.Context, filter url.Values, cursor string) (page []T, next string, err error) {
+	query := url.Values{"limit": {strconv.Itoa(maxPage)}}
+	maps.Copy(query, filter)
+	query.Set("cursor", cursor)
+	answer, err := callFor[map[string]json.RawMessage](ctx, r.kms, request{method: http.MethodGet, path: r.name, query: query}, nil)
+	if err != nil {
+		return nil, "", err
+	}
+	return decodeCursorPage[T](answer, r.name)
 }
 
 // decodeCursorPage is like decodePage, and returns the cursor of the next page or "".

@@ -5,13 +5,10 @@ import (
 	"context"
 	"errors"
 	"io"
-	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
-	"tumbler/api/client"
 	"tumbler/cli/command"
-	"tumbler/internal/retry"
 )
 
 func exposedCommand(s command.Streams) *urfave.Command {
@@ -33,73 +30,67 @@ func exposedCommand(s command.Streams) *urfave.Command {
 	}
 }
 
-func listExposed(ctx context.Context, i *command.Invocation) error {
+func listExposed(ctx context.Context, i *command.Invocation) (err error) {
 	if err := cmp.Or(i.CheckRequires("ids", "kind"), i.CheckRequires("wait", "kind")); err != nil {
 		return err
 	}
-	kind := i.String("kind", "")
-	list, err := readExposure(ctx, i, kind)
-	if err == nil && i.Bool("wait") && len(list.Groups) > 0 {
-		command.PrintLine(i.Streams.Err, "Waiting until nothing of the kind %s is left....", kind)
-		list, err = waitUntilRenewed(ctx, i, kind)
+	kind, l := i.String("kind", ""), exposedList{onlyIDs: i.Bool("ids")}
+	defer l.clear()
+	if i.Bool("wait") {
+		l.list, err = waitUntilRenewed(ctx, i, kind)
+	} else {
+		err = l.read(ctx, i, kind)
 	}
 	switch {
 	case err != nil:
 		return err
-	case list.Order == 0:
+	case l.list.Order == 0:
 		return errors.New("no rotation after a break-in has replaced the master key, so an intruder " +
 			"would have everything: finish that rotation, or begin it with " +
 			"`tumbler tke auto-mk-rotate --after-break-in`")
-	case i.Bool("ids"):
-		ids := []string{}
-		for _, g := range list.Groups {
-			for _, item := range g.Items {
-				ids = append(ids, item.ID)
-			}
-		}
-		return i.PrintResult(map[string]any{"ids": ids}, func(w io.Writer) {
-			for _, id := range ids {
-				command.PrintLine(w, "%s", id)
-			}
-		})
+	case l.onlyIDs:
+		return l.printIDs(i)
+	case !i.JSON:
+		err = l.show(i.Streams.Out, kind)
+	case l.moreItems.Len() > 0:
+		err = l.moreItems.AppendJSON(i.Streams.Out, l.list, "items")
+	default:
+		err = i.PrintResult(l.list, nil)
 	}
-	err = i.PrintResult(list, func(w io.Writer) { showExposure(w, list, kind) })
-	if err == nil && len(list.Groups) > 0 {
+	if err == nil && len(l.list.Groups) > 0 {
 		return command.Exit(command.ExitDegraded)
 	}
 	return err
 }
 
-// readExposure returns the list, with all pages of a kind in one group.
-func readExposure(ctx context.Context, i *command.Invocation, kind string) (client.Exposure, error) {
-	defer i.Busy("Reading the records")()
-	list, err := i.Admin.Exposure(ctx, kind, "")
-	for err == nil && list.Next != "" && len(list.Groups) == 1 {
-		var page client.Exposure
-		page, err = i.Admin.Exposure(ctx, kind, list.Next)
-		for _, g := range page.Groups {
-			all := &list.Groups[0]
-			all.Count, all.Items = all.Count+g.Count, append(all.Items, g.Items...)
-		}
-		list.Next = page.Next
-	}
-	return list, err
-}
-
-// waitUntilRenewed returns the list of one kind as soon as it is empty.
-func waitUntilRenewed(ctx context.Context, i *command.Invocation, kind string) (client.Exposure, error) {
-	backoff := retry.Backoff{First: 100 * time.Millisecond, Longest: 2 * time.Second}
-	for tries := 1; ; tries++ {
-		if !retry.Sleep(ctx, backoff.Pause(tries)) {
-			return client.Exposure{}, command.ErrInterrupted
-		}
-		if list, err := i.Admin.Exposure(ctx, kind, ""); err != nil || len(list.Groups) == 0 {
-			return list, err
+func (l *exposedList) printIDs(i *command.Invocation) error {
+	ids := []string{}
+	for _, g := range l.list.Groups {
+		for _, item := range g.Items {
+			ids = append(ids, item.ID)
 		}
 	}
+	switch {
+	case i.JSON && l.moreIDs.Len() > 0:
+		return l.moreIDs.AppendJSON(i.Streams.Out, map[string]any{"ids": ids}, "ids")
+	case i.JSON:
+		return i.PrintResult(map[string]any{"ids": ids}, nil)
+	}
+	for _, id := range ids {
+		command.PrintLine(i.Streams.Out, "%s", id)
+	}
+	for id, err := range l.moreIDs.All() {
+		if err != nil {
+			return err
+		}
+		command.PrintLine(i.Streams.Out, "%s", id)
+	}
+	return nil
 }
 
-func showExposure(w io.Writer, list client.Exposure, kind string) {
+func (l *exposedList) show(w io.Writer, kind string) error {
+	const itemFormat = "  - %s\n      %s"
+	list := l.list
 	if !list.LockedOut {
 		command.PrintWarning(w, "The intruder is not locked out yet.")
 		command.PrintWrapped(w, "", "A key, PIN or credential counts as renewed only if it is made "+
@@ -112,9 +103,15 @@ func showExposure(w io.Writer, list client.Exposure, kind string) {
 		command.PrintLine(w, "%s: %s", g.Kind, command.FormatCount(g.Count))
 		command.PrintWrapped(w, "  ", g.Advice)
 		for _, item := range g.Items {
-			command.PrintLine(w, "  - %s\n      %s", item.Name, item.Command)
+			command.PrintLine(w, itemFormat, item.Name, item.Command)
 		}
-		if more := g.Count - uint64(len(g.Items)); more > 0 {
+		for item, err := range l.moreItems.All() {
+			if err != nil {
+				return err
+			}
+			command.PrintLine(w, itemFormat, item.Name, item.Command)
+		}
+		if more := g.Count - uint64(len(g.Items)+l.moreItems.Len()); more > 0 {
 			command.PrintLine(w, "  and %s more: `tumbler cluster exposed --kind %s`",
 				command.FormatCount(more), g.Kind)
 		}
@@ -130,4 +127,5 @@ func showExposure(w io.Writer, list client.Exposure, kind string) {
 		command.PrintWrapped(w, "", "The cluster cannot check certificates, sealing keys, old backups, "+
 			"policies, and keys that programs or keystores hold: see docs/design/security.md.")
 	}
+	return nil
 }

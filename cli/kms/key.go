@@ -130,7 +130,7 @@ func keyCommands(s command.Streams) *urfave.Command {
 					"`tumbler tke auto-mk-rotate`. For scheduled rotation, see `tumbler kms key-policy set`.\n\n" +
 					"--all rotates all root keys, signing keys and managed keys for which the API key has a role. " +
 					"It lists the keys that it cannot rotate, with what to do. The exit code is 1 only if a rotation has failed. " +
-					"It prints the value of --older-than that continues an interrupted run.\n\n" +
+					"Before its first change it prints the value of --older-than that continues an interrupted run.\n\n" +
 					"Examples:\n   tumbler kms key rotate orders\n   tumbler kms key rotate --all\n   tumbler kms key rotate legacy --import material.bin --import-token",
 				Flags: flags(append(importFlags("`FILE` with the new key material of a key that was imported"),
 					command.BoolFlag("all", "rotate all keys instead of KEY"),

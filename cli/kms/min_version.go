@@ -11,6 +11,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
+	"tumbler/cli/internal/spool"
 )
 
 const (
@@ -83,36 +84,38 @@ func setAllMinVersions(ctx context.Context, i *command.Invocation) error {
 	if err != nil {
 		return err
 	}
-	keys, err := listAllKeys(ctx, i, kms)
+	// The plan has the numbers, so a version that is replaced after the question stays on.
+	var plan spool.List[plannedKey]
+	var result bulk.Result
+	defer plan.Clear()
+	defer result.Close()
+	err = eachKey(ctx, i, kms, func(k *client.Key) error {
+		planned := plannedKey{ID: k.ID, Name: k.Name, Version: versionNumber(*k)}
+		switch {
+		case planned.Version == 0:
+			return errNoVersionNumbers
+		case planned.Version == max(k.MinVersion, 1):
+			result.Unchanged++
+			return nil
+		case k.State == client.KeyDestroyed:
+			planned.Obstacle = bulk.Reason{Code: "deleted", Advice: "A restore brings back the older versions. " +
+				"Switch them off then, or run `tumbler kms key purge KEY`."}
+		}
+		return plan.Add(planned)
+	})
+	if err == nil && plan.Len() > 0 {
+		err = i.Confirm("Switch off the older versions of %s?\n"+switchOffCost, command.Plural(plan.Len(), "key"))
+	}
 	if err != nil {
 		return err
 	}
-	var jobs []bulk.Job
-	for _, k := range keys {
-		id, current, isDeleted := k.ID, versionNumber(k), k.State == client.KeyDestroyed
-		if current == 0 {
-			return errNoVersionNumbers
-		}
-		if current == max(k.MinVersion, 1) {
-			continue
-		}
-		jobs = append(jobs, bulk.Job{ID: id, Name: k.Name, Do: func(ctx context.Context) error {
-			if isDeleted {
-				return bulk.Reason{Code: "deleted", Advice: "A restore brings back the older versions. " +
-					"Switch them off then, or run `tumbler kms key purge KEY`."}
-			}
-			_, err := kms.SetMinVersion(ctx, id, current)
+	jobOf := func(k plannedKey) bulk.Job {
+		return k.job(func(ctx context.Context, _ bool) error {
+			_, err := kms.SetMinVersion(ctx, k.ID, k.Version)
 			return err
-		}})
+		})
 	}
-	if len(jobs) > 0 {
-		err := i.Confirm("Switch off the older versions of %s?\n"+switchOffCost, command.Plural(len(jobs), "key"))
-		if err != nil {
-			return err
-		}
-	}
-	result := bulk.Result{Unchanged: len(keys) - len(jobs)}
-	if err := result.Run(ctx, i, changesAtOnce, jobs); err != nil {
+	if err := bulk.Stream(ctx, i, &result, changesAtOnce, jobOf, &plan); err != nil {
 		return fmt.Errorf("%w. To continue, run the command again", err)
 	}
 	return result.Print(i, result, fmt.Sprintf("Switched off the older versions of %s. %s needed no change.",

@@ -3,7 +3,9 @@ package kms
 import (
 	"context"
 	"fmt"
+	"hash/maphash"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
+	"tumbler/cli/internal/spool"
 	"tumbler/internal/spelling"
 )
 
@@ -34,96 +37,126 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	if err != nil {
 		return err
 	}
-	keys, managed, notes, err := listKeysToRotate(ctx, i, kms)
-	if err != nil {
+	r := keyRotation{kms: kms, seed: maphash.MakeSeed()}
+	if i.Has("older-than") {
+		r.olderThan = new(result.OlderThan)
+	}
+	defer r.keys.Clear()
+	defer r.managed.Clear()
+	defer result.Close()
+	if err := r.plan(ctx, i); err != nil {
 		return err
 	}
-	// With a time in the future, the command that continues this run would rotate keys again.
-	if latest := afterAll(keys, managed); !i.Has("older-than") || result.OlderThan.After(latest) {
+	// This machine's clock could be slow, and leave keys out. With a time in the future, the command
+	// that continues this run would rotate keys again.
+	if latest := time.UnixMilli(r.newest + 1).UTC(); r.olderThan == nil || result.OlderThan.After(latest) {
 		result.OlderThan = latest
 	}
-	var jobs []bulk.Job
-	var generating sync.Mutex
-	for n := range keys {
-		k := &keys[n]
-		if !versionDate(k).Before(result.OlderThan) {
-			continue
-		}
-		jobs = append(jobs, bulk.Job{ID: k.ID, Name: k.Name, Do: func(ctx context.Context) error {
-			if why := whyNotRotate(k); why != nil {
-				return why
-			}
-			if strings.HasPrefix(k.AlgorithmType, "rsa-") { // each takes seconds, so many would time out
-				generating.Lock()
-				defer generating.Unlock()
-			}
-			return kms.Rotate(ctx, k.ID, nil)
-		}})
-	}
-	for _, k := range managed {
-		if k.State != "destroyed" && k.CreatedAt.Before(result.OlderThan) && k.RotatedAt.Before(result.OlderThan) {
-			jobs = append(jobs, bulk.Job{ID: k.ID, Name: k.Label, Do: func(ctx context.Context) error { return rotateManagedKey(ctx, kms, k) }})
-		}
-	}
-	result.Unchanged = len(keys) + len(managed) - len(jobs)
+	result.Unchanged = r.unchanged
 	again := "tumbler kms key rotate --all --older-than " + result.OlderThan.UTC().Format(time.RFC3339Nano)
-	if len(jobs) > 0 {
-		i.Infof("To continue this run later, without rotating a key twice:\n  %s", again)
+	if r.keys.Len()+r.managed.Len() > 0 { // also with --output json: a process that is killed prints no result
+		command.PrintLine(i.HumanOutput(), "To continue this run later, without rotating a key twice:\n  %s", again)
 	}
-	if err := result.Run(ctx, i, changesAtOnce, jobs); err != nil {
+	if err := bulk.Stream(ctx, i, &result.Result, changesAtOnce, r.job, &r.keys, &r.managed); err != nil {
 		return fmt.Errorf("%w. Continue with `%s`", err, again)
 	}
 	summary := fmt.Sprintf("%s rotated, %s left, %s needed no rotation.", command.Plural(result.Changed, "key"),
-		command.FormatCount(uint64(len(result.Left))), command.FormatCount(uint64(result.Unchanged)))
-	for _, note := range notes {
-		command.PrintLine(i.Streams.Err, "Note: %s", note)
+		command.FormatCount(uint64(result.CountLeft())), command.FormatCount(uint64(result.Unchanged)))
+	if r.hidesManaged {
+		command.PrintLine(i.Streams.Err, "Note: this API key may not list managed keys, so none was rotated.")
 	}
 	return result.Print(i, result, summary, "Older versions still work: see `tumbler kms key min-version --help`.")
 }
 
-// listKeysToRotate returns the keys and the managed keys that the caller may see. It leaves out the
-// copies of those managed keys, which get their versions from the vault.
-func listKeysToRotate(
-	ctx context.Context, i *command.Invocation, kms *client.KMS,
-) (keys []client.Key, managed []client.ManagedKey, notes []string, err error) {
-	all, err := listAllKeys(ctx, i, kms)
-	if err != nil {
-		return nil, nil, nil, err
+// keyRotation is one run of `tumbler kms key rotate --all`.
+type keyRotation struct {
+	kms       *client.KMS
+	olderThan *time.Time // nil: all keys
+
+	keys, managed spool.List[plannedKey]
+	unchanged     int
+	newest        int64 // the latest time in any key, in Unix milliseconds
+	hidesManaged  bool  // the caller may not list managed keys
+
+	// copies has hashes of the ids that managed keys have in internal keystores. No copy is ever
+	// rotated, so a collision can only keep one out of the report.
+	copies []uint64
+	seed   maphash.Seed
+
+	generating sync.Mutex // each RSA key takes seconds, so many at once would time out
+}
+
+// plan lists the keys and the managed keys that the caller may see. It leaves out the copies of
+// those managed keys, which get their versions from the vault.
+func (r *keyRotation) plan(ctx context.Context, i *command.Invocation) error {
+	err := eachManagedKey(ctx, i, r.kms, r.planManagedKey)
+	if r.hidesManaged = hasStatus(err, http.StatusForbidden) && r.newest == 0; err != nil && !r.hidesManaged {
+		return err
 	}
-	managed, err = kms.ManagedKeys().List(ctx, nil)
-	if hasStatus(err, http.StatusForbidden) {
-		notes, err = []string{"this API key may not list managed keys, so none was rotated."}, nil
+	slices.Sort(r.copies)
+	return eachKey(ctx, i, r.kms, r.planKey)
+}
+
+// isOld reports whether material of these times needs a rotation, and notes the newest time.
+func (r *keyRotation) isOld(times ...time.Time) bool {
+	made := slices.MaxFunc(times, time.Time.Compare)
+	r.newest = max(r.newest, made.UnixMilli())
+	return r.olderThan == nil || made.Before(*r.olderThan)
+}
+
+func (r *keyRotation) planKey(k *client.Key) error {
+	if _, isCopy := slices.BinarySearch(r.copies, maphash.String(r.seed, k.ID)); isCopy && k.CreatedBy == byOrchestrator {
+		return nil
 	}
-	isCopy := map[string]bool{}
-	for _, k := range managed {
-		for _, held := range k.Copies {
-			isCopy[held.ID] = true
+	if !r.isOld(versionDate(k)) {
+		r.unchanged++
+		return nil
+	}
+	return r.keys.Add(plannedKey{ID: k.ID, Name: k.Name, Version: versionNumber(*k), Obstacle: whyNotRotate(k),
+		IsRSA: strings.HasPrefix(k.AlgorithmType, "rsa-")})
+}
+
+func (r *keyRotation) planManagedKey(k *client.ManagedKey) error {
+	for _, held := range k.Copies {
+		if len(held.ID) == 36 && held.ID[14] == '8' { // internal keystores give UUIDs of version 8
+			r.copies = append(r.copies, maphash.String(r.seed, held.ID))
 		}
 	}
-	keys = all[:0]
-	for _, k := range all {
-		if !isCopy[k.ID] || k.CreatedBy != byOrchestrator {
-			keys = append(keys, k)
-		}
+	r.newest = max(r.newest, k.UpdatedAt.UnixMilli())
+	planned := plannedKey{ID: k.ID, Name: k.Label, Version: uint32(k.Version), IsManaged: true}
+	switch {
+	case !r.isOld(k.CreatedAt, k.RotatedAt), k.State == "destroyed":
+		r.unchanged++
+		return nil
+	case k.State != "active":
+		planned.Obstacle = bulk.Reason{Code: "managed-inactive", Advice: "Run `tumbler key activate KEY` and rotate the key, or destroy it."}
+	case k.PendingVersion != 0:
+		planned.Obstacle = errVersionPending
 	}
-	return keys, managed, notes, err
+	return r.managed.Add(planned)
+}
+
+func (r *keyRotation) job(k plannedKey) bulk.Job {
+	return k.job(func(ctx context.Context, isRepeat bool) error {
+		if k.IsManaged {
+			return r.rotateManagedKey(ctx, k, isRepeat)
+		}
+		if k.IsRSA {
+			r.generating.Lock()
+			defer r.generating.Unlock()
+		}
+		if isRepeat {
+			now, err := r.kms.Metadata(ctx, k.ID)
+			if err != nil || versionDate(&now).UnixMilli() > r.newest || k.Version != 0 && versionNumber(now) > k.Version {
+				return err
+			}
+		}
+		return r.kms.Rotate(ctx, k.ID, nil)
+	})
 }
 
 // byOrchestrator is Key.CreatedBy of the copy of a managed key in an internal keystore.
 const byOrchestrator = "orchestrator"
-
-// afterAll returns a time just after the newest version of all keys. It does not use this machine's
-// clock, because a slow clock would leave keys out.
-func afterAll(keys []client.Key, managed []client.ManagedKey) time.Time {
-	var newest int64
-	for n := range keys {
-		newest = max(newest, versionDate(&keys[n]).UnixMilli())
-	}
-	for _, k := range managed {
-		newest = max(newest, k.CreatedAt.UnixMilli(), k.RotatedAt.UnixMilli(), k.UpdatedAt.UnixMilli())
-	}
-	return time.UnixMilli(newest + 1).UTC()
-}
 
 // versionDate returns when the current version of a key was made.
 func versionDate(k *client.Key) time.Time {
@@ -133,8 +166,8 @@ func versionDate(k *client.Key) time.Time {
 	return *k.KeyVersion.CreationDate
 }
 
-// whyNotRotate returns the reason why the cluster cannot give a key new material, or nil.
-func whyNotRotate(k *client.Key) error {
+// whyNotRotate returns the reason why the cluster cannot give a key new material, if there is one.
+func whyNotRotate(k *client.Key) bulk.Reason {
 	switch {
 	case k.State == client.KeyDestroyed:
 		return bulk.Reason{Code: "deleted", Advice: "A restore brings back the old key material. Rotate the key then, " +
@@ -156,15 +189,19 @@ func whyNotRotate(k *client.Key) error {
 		return bulk.Reason{Code: "imported", Advice: "Make new key material, and run " +
 			"`tumbler kms key rotate KEY --import FILE --import-token`."}
 	}
-	return nil
+	return bulk.Reason{}
 }
 
-func rotateManagedKey(ctx context.Context, kms *client.KMS, k client.ManagedKey) (err error) {
-	if k.State != "active" {
-		return bulk.Reason{Code: "managed-inactive", Advice: "Run `tumbler key activate KEY` and rotate the key, or destroy it."}
+var errVersionPending = bulk.Reason{Code: "managed-pending", Advice: "A new version has not reached every keystore yet: " +
+	"`tumbler key show KEY` says why. Continue this run when it has."}
+
+func (r *keyRotation) rotateManagedKey(ctx context.Context, planned plannedKey, isRepeat bool) (err error) {
+	var k client.ManagedKey
+	if isRepeat {
+		k, err = r.kms.ManagedKeys().Get(ctx, planned.ID)
 	}
-	if k.PendingVersion == 0 {
-		k, err = kms.ManagedKeys().Do(ctx, k.ID, client.ActionRotate, client.ChangeOptions{})
+	if err == nil && k.PendingVersion == 0 && k.Version <= int(planned.Version) {
+		k, err = r.kms.ManagedKeys().Do(ctx, planned.ID, client.ActionRotate, client.ChangeOptions{})
 	}
 	switch {
 	case client.PendingApproval(err) != "":
@@ -173,8 +210,7 @@ func rotateManagedKey(ctx context.Context, kms *client.KMS, k client.ManagedKey)
 	case hasStatus(err, http.StatusForbidden):
 		return bulk.Reason{Code: "managed-role", Advice: "Continue this run with an API key that is a Manager of the vault."}
 	case err == nil && k.PendingVersion != 0:
-		return bulk.Reason{Code: "managed-pending", Advice: "A new version has not reached every keystore yet: " +
-			"`tumbler key show KEY` says why. Continue this run when it has."}
+		return errVersionPending
 	}
 	return err
 }

@@ -20,10 +20,10 @@ func (l *lister) addSubkeys() error {
 	})
 }
 
-// addTokens adds the PINs and objects of PKCS #11 tokens. The command for an object only lists,
-// since one that deletes by token, label or CKA_ID could destroy a renewed key too.
+const tool = "pkcs11-tool --module MODULE --token-label LABEL --login"
+
+// addTokens adds the PINs of PKCS #11 tokens.
 func (l *lister) addTokens() error {
-	const tool = "pkcs11-tool --module MODULE --token-label LABEL --login"
 	const changePIN = tool + " --change-pin"
 	return l.each(fsm.KindToken, fsm.ID{}, func(token fsm.VaultRecord) error {
 		for _, user := range ep11.ExposedPINs(token, l.lockout) {
@@ -33,15 +33,15 @@ func (l *lister) addTokens() error {
 				l.add(userPIN, token.ID, token.Name, changePIN)
 			}
 		}
-		if !l.wants(tokenObject) {
-			return nil
-		}
-		return l.each(fsm.KindObject, token.ID, func(r fsm.VaultRecord) error {
-			if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
-				name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
-				l.add(tokenObject, r.ID, name+" in token "+token.Name, tool+" --list-objects")
-			}
-			return nil
-		})
+		return nil
 	})
+}
+
+// addTokenObject adds an object of a token. Its command only lists, since one that deletes by
+// token, label or CKA_ID could destroy a renewed key too.
+func (l *lister) addTokenObject(r fsm.VaultRecord) {
+	if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
+		name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
+		l.add(tokenObject, r.ID, name+" in token "+l.parentName(r), tool+" --list-objects")
+	}
 }

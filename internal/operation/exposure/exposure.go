@@ -7,10 +7,12 @@ package exposure
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
 	"tumbler/api/client"
+	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 )
 
@@ -94,6 +96,7 @@ type Query struct {
 	Kind, After string // see client.Client.Exposure
 	Members     []client.Member
 	Now         fsm.Time
+	WorkPerPage int // for Page; 0: workPerPage
 }
 
 // lister collects one answer.
@@ -105,55 +108,53 @@ type lister struct {
 	limit   int
 	groups  map[kind]*client.ExposedGroup // of the kinds that the query asks for
 
-	// managedMaterial has the id of the managed key for the material id of each exposed version.
-	managedMaterial map[fsm.ID]fsm.ID
+	isByID   bool   // from now on, add gets the things of each kind in the order of their ids
+	workLeft int    // see workPerPage
+	records  uint64 // how many the stages after the first have read
+	next     string // the cursor at which walk has stopped; "": it has not
 }
 
-// List returns the answer to a query. For a wrong query the error is a *client.Error.
+// List returns the answer to a query, however many records it must read for that. For a wrong query
+// the error is a *client.Error.
 func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err error) {
 	l, err := newLister(ctx, v, q)
-	out = client.Exposure{Order: v.Retirement().BreakIn.OrderNumber, Groups: []client.ExposedGroup{}}
-	if err != nil || out.Order == 0 {
+	if err != nil {
 		return out, err
 	}
-	l.addCluster()
-	for _, add := range []func() error{l.addAccess, l.addBridges, l.addRetiredKeys, l.addSubkeys, l.addVaults, l.addTokens, l.addAdapters, l.addKeys} {
-		if err := add(); err != nil {
-			return out, err
-		}
+	after, _ := order.ParseID(q.After) // without an id the scan begins at the first record
+	if err := l.walk(firstPage, after); err != nil {
+		return out, err
 	}
-	out.LockedOut = l.lockout.Index != 0
-	for _, k := range kinds {
-		g := l.groups[k.kind]
-		if g == nil || g.Count == 0 {
-			continue
-		}
-		if l.trim(g); l.pageIsFull() {
-			g.Count, out.Next = pageSize, g.Items[pageSize-1].ID
-		}
-		out.Groups = append(out.Groups, *g)
+	out = l.result()
+	out.Groups = slices.DeleteFunc(out.Groups, func(g client.ExposedGroup) bool { return g.Count == 0 })
+	if l.pageIsFull() {
+		out.Groups[0].Count, out.Next = pageSize, out.Groups[0].Items[pageSize-1].ID
 	}
 	return out, nil
 }
 
-// AllRenewed reports whether a backup of this state has no stolen secret in use.
-func AllRenewed(ctx context.Context, v *fsm.View, now fsm.Time) bool {
-	list, err := List(ctx, v, Query{Now: now})
-	return err == nil && !slices.ContainsFunc(list.Groups, func(g client.ExposedGroup) bool {
-		return kind(g.Kind) != backup && kind(g.Kind) != cleanup
-	})
+// result returns a group for each kind that the query asks for.
+func (l *lister) result() client.Exposure {
+	out := client.Exposure{Order: l.view.Retirement().BreakIn.OrderNumber, LockedOut: l.lockout.Index != 0}
+	for _, k := range kinds {
+		if g := l.groups[k.kind]; g != nil {
+			l.trim(g)
+			out.Groups = append(out.Groups, *g)
+		}
+	}
+	return out
 }
 
 func newLister(ctx context.Context, v *fsm.View, q Query) (l *lister, err error) {
 	l = &lister{
 		Query: q, ctx: ctx, view: v, limit: sampleSize,
-		groups: map[kind]*client.ExposedGroup{}, managedMaterial: map[fsm.ID]fsm.ID{},
+		groups: map[kind]*client.ExposedGroup{}, workLeft: math.MaxInt,
 	}
 	var names []string
 	for _, k := range kinds {
 		name := string(k.kind)
 		if names = append(names, name); q.Kind == "" || q.Kind == name {
-			l.groups[k.kind] = &client.ExposedGroup{Kind: name, Advice: k.advice}
+			l.groups[k.kind] = &client.ExposedGroup{Kind: name, Advice: k.advice, Items: []client.ExposedItem{}}
 		}
 	}
 	if len(l.groups) == 0 || q.Kind == "" && q.After != "" {
@@ -178,8 +179,16 @@ func (l *lister) pageIsFull() bool { return l.Kind != "" && l.groups[kind(l.Kind
 
 // add counts an item, and keeps it if it is among the first. In command, {} stands for the id.
 func (l *lister) add(k kind, id any, name, command string) {
-	g, text := l.groups[k], fmt.Sprint(id)
-	if g == nil || text <= l.After {
+	g := l.groups[k]
+	if g == nil {
+		return
+	}
+	if l.isByID && len(g.Items) >= l.limit {
+		g.Count++
+		return
+	}
+	text := fmt.Sprint(id)
+	if text <= l.After {
 		return
 	}
 	g.Count++

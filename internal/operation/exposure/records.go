@@ -8,6 +8,7 @@ import (
 
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // addCluster adds members, Tumbler's own keys, the clean-up, and the backup.
@@ -89,11 +90,27 @@ func (l *lister) addAccess() error {
 // addRetiredKeys adds the retired master keys, except those that were first used after the
 // break-in.
 func (l *lister) addRetiredKeys() error {
-	rotations, err := l.view.Rotations()
+	retired := l.view.Cluster().Retired
+	if !l.wants(retiredKey) || len(retired) == 0 {
+		return nil
+	}
 	breakIn := l.view.Retirement().BreakIn.OrderNumber
-	for _, k := range l.view.Cluster().Retired {
-		first := slices.IndexFunc(rotations, func(r fsm.Rotation) bool { return r.NewPattern == k.Pattern })
-		if first < 0 || rotations[first].Number < breakIn {
+	isUndecided, isNew := map[fsm.Pattern]bool{}, map[fsm.Pattern]bool{}
+	for _, k := range retired {
+		isUndecided[k.Pattern] = true
+	}
+	err := l.view.EachRotation(func(r fsm.Rotation) bool {
+		if isUndecided[r.NewPattern] {
+			// Only key parts and recoveries can bring a master key that was used before.
+			isGenerated := r.Params.Generator != 0 && r.Params.Kind != order.Recover.String()
+			if isNew[r.NewPattern] = r.Number >= breakIn; isGenerated || r.Number < breakIn {
+				delete(isUndecided, r.NewPattern)
+			}
+		}
+		return len(isUndecided) > 0
+	})
+	for _, k := range retired {
+		if !isNew[k.Pattern] {
 			l.add(retiredKey, k.Pattern, fmt.Sprint("in crypto units ", k.Units),
 				"tumbler tke retired-key destroy {}")
 		}
@@ -107,7 +124,7 @@ func (l *lister) each(k fsm.RecordKind, in fsm.ID, f func(fsm.VaultRecord) error
 	for _, id := range ids {
 		r, err := l.view.VaultRecord(id)
 		if err == nil {
-			err = cmp.Or(l.ctx.Err(), f(r))
+			err = cmp.Or(fair.Yield(l.ctx), f(r))
 		}
 		if err != nil {
 			return err
@@ -126,23 +143,17 @@ func (l *lister) addBridges() error {
 	return err
 }
 
-// addKeys adds KMS keys. Call addVaults first. A page reads only the keys that it needs.
-func (l *lister) addKeys() error {
-	if !l.wants(rotatedKey, replacedKey, oldVersions) {
+// addKey adds a key if it is a KMS key that is not destroyed.
+func (l *lister) addKey(k *fsm.Key) error {
+	if k.Class != fsm.ClassKMS || k.Purged || k.State == fsm.KeyDestroyed {
 		return nil
 	}
-	after, _ := order.ParseID(l.After) // without an id the scan begins at the first key
-	return l.view.KeysAfter(after, func(k fsm.Key) (bool, error) {
-		l.addKey(&k)
-		return !l.pageIsFull(), l.ctx.Err()
-	})
-}
-
-func (l *lister) addKey(k *fsm.Key) {
+	managed, isStolen, err := l.managedMaterial(k)
 	// An internal keystore can get an old version of a managed key in a new blob.
 	isExposed := func(v fsm.KeyVersion) bool {
-		_, isManaged := l.managedMaterial[v.MaterialID]
-		return v.Number >= k.MinVersion && (isManaged || l.lockout.Exposes(v))
+		stolen, isKnown := isStolen[v.MaterialID]
+		isForeign := !isKnown && fsm.IsDerivedID(v.MaterialID) // of an unknown managed key
+		return v.Number >= k.MinVersion && (stolen || isForeign || l.lockout.Exposes(v))
 	}
 	current, name, rotate := k.CurrentVersion(), k.Metadata.Name, "tumbler kms key rotate {}"
 	switch t := k.Metadata.Transit; {
@@ -152,17 +163,18 @@ func (l *lister) addKey(k *fsm.Key) {
 		rotate += " --import FILE"
 	}
 	hasExpired := k.State == fsm.KeyDeactivated || k.Metadata.Expires != 0 && k.Metadata.Expires <= l.Now
-	switch managed, isManaged := l.managedMaterial[current.MaterialID]; {
+	switch {
 	case !slices.ContainsFunc(k.Versions, isExposed):
 	case !isExposed(current): // also if it has expired: a deletion would take the renewed version
 		l.add(oldVersions, k.ID, name, "tumbler kms key min-version {} current")
 	case k.Metadata.Extractable || hasExpired:
 		l.add(replacedKey, k.ID, name, "tumbler kms key delete {}")
-	case isManaged:
+	case isStolen[current.MaterialID]:
 		l.add(rotatedKey, k.ID, name, fmt.Sprint("tumbler key rotate ", managed))
 	case k.State == fsm.KeySuspended:
 		l.add(rotatedKey, k.ID, name, "tumbler kms key enable {} && "+rotate+" && tumbler kms key disable {}")
 	default:
 		l.add(rotatedKey, k.ID, name, rotate)
 	}
+	return err
 }
