@@ -7,9 +7,10 @@ import (
 	"slices"
 )
 
-// From IndexLevel on, each new key ring and mount is a VaultRecord. Those of earlier levels stay in
-// InstanceSettings. These records are still parts of the settings: UpdateInstance changes them, so
-// InstanceSettings.Revision grows with each change.
+// From IndexLevel on, each new key ring and mount is a VaultRecord. These records are still parts
+// of the settings: UpdateInstance changes them, so InstanceSettings.Revision grows with each change.
+// InstanceSettings lists those of earlier levels. If a salvage has brought back old settings, a
+// name can be in both places, and the record counts.
 
 // KeyRingLimits limit the use of a key ring. 0 means no limit.
 type KeyRingLimits struct {
@@ -107,26 +108,26 @@ func (v *View) KeyRing(name string) (KeyRing, error) {
 }
 
 func findKeyRing(from reader, s *InstanceSettings, name string) (KeyRing, error) {
+	r, err := settingsRecord(from, KindKeyRing, name)
+	if err != nil || r.Revision != 0 || name == DefaultKeyRing {
+		return KeyRing{name, r.KeyRingSettings().Created}, err
+	}
 	if at := slices.IndexFunc(s.KeyRings, func(r KeyRing) bool { return r.Name == name }); at >= 0 {
 		return s.KeyRings[at], nil
 	}
-	r, err := settingsRecord(from, KindKeyRing, name)
-	if err == nil && r.Revision == 0 && name != DefaultKeyRing {
-		err = ErrNotFound
-	}
-	return KeyRing{name, r.KeyRingSettings().Created}, err
+	return KeyRing{Name: name}, ErrNotFound
 }
 
 // Mount returns a mount of any level, or ErrNotFound.
 func (v *View) Mount(path string) (Mount, error) {
+	r, err := v.SettingsRecord(KindMount, path)
+	if err != nil || r.Revision != 0 {
+		return r.Mount(), err
+	}
 	if m, ok := v.control.settings.Mount(path); ok {
 		return m, nil
 	}
-	r, err := v.SettingsRecord(KindMount, path)
-	if err == nil && r.Revision == 0 {
-		err = ErrNotFound
-	}
-	return r.Mount(), err
+	return Mount{}, ErrNotFound
 }
 
 // KeyRingCount returns the number of key rings besides the default one.
@@ -146,12 +147,14 @@ func (v *View) KeyRingsAfter(position string, limit int) (rings []KeyRing, _ err
 		return len(rings) < limit, nil
 	})
 	for _, r := range append([]KeyRing{{Name: DefaultKeyRing}}, v.control.settings.KeyRings...) {
-		if r.Position() > position {
+		if r.Position() <= position {
+			continue
+		}
+		if _, noRecord := v.VaultRecordByName(KindKeyRing, ID{}, r.Name); noRecord != nil || r.Name == DefaultKeyRing {
 			rings = append(rings, KeyRing{r.Name, Change{At: r.Created.At}})
 		}
 	}
 	slices.SortFunc(rings, func(a, b KeyRing) int { return cmp.Compare(a.Position(), b.Position()) })
-	rings = slices.Compact(rings) // a salvage can bring back settings from before a key ring's record
 	return rings[:min(limit, len(rings))], err
 }
 

@@ -66,16 +66,28 @@ func TestAKeyRingTakesItsWrappingKeyIntoItsRecord(t *testing.T) {
 func TestASalvageMendsAKeyRingFromTheLog(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	create := w.putShop(1, oneKeyAtMost)
+	loser := w.putShop(1, KeyRingSettings{})
+	loser.Put.ID, loser.Put.Name = ID{1}, "other"
 	w.mustPropose(create)
 	for want, verdict := range []error{salvage.ErrWrongTag, nil} {
 		damaged := copyOfStore(t, w.store)
 		require.NoError(t, damaged.db.Delete(dbKey(prefixVaultRecord, create.Put.ID[:]), pebble.NoSync))
 		require.NoError(t, damaged.db.DeleteRange(dbKey(prefixKeyRing), dbKey(prefixKeyRing+1), pebble.NoSync))
 		must(damaged.MendSalvaged(Mending{
-			Committed: []Command{create},
+			Committed: []Command{create, loser},
 			Retag:     func(_ [][]byte, _ []byte, tag AuthTag, _ []byte) (AuthTag, error) { return tag, verdict },
 		}))
 		require.Equal(t, want, must(viewOf(t, damaged).KeyRingCount()))
 		require.EqualValues(t, want, must(recordOfEntry(damaged.db, ringKey(ringMaxKeys, "shop"))).Revision)
 	}
+}
+
+func TestTheRecordOfAKeyRingCountsBeforeOldSettings(t *testing.T) {
+	w, shop := newInitializedCluster(t, 0), KeyRing{"shop", Change{At: 2}}
+	both := w.putShop(1, KeyRingSettings{Created: shop.Created})
+	both.Settings.KeyRings = []KeyRing{{"shop", Change{At: 1}}}
+	w.mustPropose(both)
+	v := viewOf(t, w.store)
+	require.Equal(t, shop, must(v.KeyRing("shop")))
+	require.Equal(t, []KeyRing{{Name: DefaultKeyRing}, shop}, must(v.KeyRingsAfter("", 9)))
 }

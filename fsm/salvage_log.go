@@ -278,7 +278,10 @@ func (m *filler) redo(command Command) {
 		m.redoTake(c)
 	case *UpdateInstance:
 		m.putSettings(&c.Settings, fromLog)
-		m.redoRecords(c.asRecordChange())
+		if c.Settings.Revision > m.settingsRevision { // of two commands for one revision, the first has won
+			m.settingsRevision = c.Settings.Revision
+			m.redoRecords(c.asRecordChange())
+		}
 		for _, move := range c.MovedKeys {
 			m.redoKey(&move)
 		}
@@ -470,7 +473,7 @@ func (m *filler) redoRecords(c *ChangeVaults) {
 		isAddedAgain := m.deleted[r.ID] && r.Kind.row().idCanReturn && r.Revision == 1
 		if isAddedAgain || !m.deleted[r.ID] && revision(r.ID) < r.Revision {
 			m.putRecord(&r, fromLog)
-			if r.Kind.isRescued() {
+			if r.Kind.isRescued() || r.Kind.row().isSetting {
 				m.claimName(&r) // of two commands with one name, the first has won
 			}
 			m.records[r.ID], m.deleted[r.ID] = &r, false

@@ -101,6 +101,8 @@ type filler struct {
 	revisions map[ID]uint64 // of keys
 	deleted   map[ID]bool   // vault records
 	unfitting []Command     // see approximate
+
+	settingsRevision uint64 // the highest in those commands
 }
 
 func newFiller(of *mender) *filler {

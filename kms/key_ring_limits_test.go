@@ -70,6 +70,8 @@ func TestTheRateOfAKeyRingIsOnlyForItsTeam(t *testing.T) {
 	key, bank, doors := c.mustCreateIn("shop"), c.mustCreateIn("bank"), c.doorsInto("shop")
 	team, outsider := c.signInWith(fsm.Grant{Role: "Manager", KeyRing: "shop"}), c.signInWith(fsm.Grant{Role: "Manager", KeyRing: "bank"})
 	wrap := func(by kms.Caller) error { return errorOf(c.service.Wrap(ctx, by, key, nil, nil)) }
+	c.must(c.service.EnableMount(ctx, in("shop", team), "cards", kms.MountChanges{}))
+	doors["tune"] = func() error { return c.service.TuneMount(ctx, team, "cards", kms.MountChanges{}) }
 	c.limitKeyRing("shop", 2, 0)
 	for range 3 {
 		wantError(t, wrap(outsider), kms.ErrKeyNotFound)

@@ -156,9 +156,9 @@ func (c *call) spendRate(name string, key fsm.ID) error {
 		c.countRefusal(r.name, "rate")
 		return ErrBodyTooLarge.WithDetail("the rate of the key ring %q allows %d items in one request, and this one has %d", name, rate*maxBatchSeconds, calls)
 	}
-	bucket, ok := c.service.rates.Load(r.name)
+	bucket, ok := c.service.rates.Load(r.record.ID)
 	if !ok {
-		bucket, _ = c.service.rates.LoadOrStore(r.name, new(tokenBucket))
+		bucket, _ = c.service.rates.LoadOrStore(r.record.ID, new(tokenBucket))
 	}
 	if wait := bucket.(*tokenBucket).take(c.now, float64(rate), float64(calls)); wait > 0 {
 		c.countRefusal(r.name, "rate")

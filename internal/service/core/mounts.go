@@ -200,7 +200,7 @@ func (c *call) checkPathIsFree(path string) error {
 }
 
 // managedMount returns the mount with this path, and whether there is one in the caller's key ring.
-// It returns ErrForbidden unless the caller manages that key ring.
+// It returns ErrForbidden unless the caller manages that key ring, and counts for its rate.
 func (c *call) managedMount(path string) (Mount, bool, error) {
 	m, ok, err := c.mount(path)
 	if !ok || m.KeyRing != "" && c.caller.KeyRing != "" && m.KeyRing != c.caller.KeyRing {
@@ -209,7 +209,7 @@ func (c *call) managedMount(path string) (Mount, bool, error) {
 	if !c.isAllowed(c.event.Action, coversKeyRing(m.KeyRing)) {
 		return m, true, ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s for the mount %s/", FormatGrants(c.apiKey.Grants), c.event.Action, m.Path)
 	}
-	return m, true, nil
+	return m, true, c.spendRate(m.KeyRing, fsm.ID{})
 }
 
 // TuneMount changes settings of a mount. Those of the default mount need a Manager of the instance.
@@ -242,7 +242,7 @@ func (s *Service) DisableMount(ctx context.Context, caller Caller, path string) 
 		if err != nil || !found {
 			return cmp.Or(err, errUnchanged)
 		}
-		u.Settings.Mounts = slices.DeleteFunc(u.Settings.Mounts, func(other Mount) bool { return other == m })
+		u.Settings.Mounts = slices.DeleteFunc(u.Settings.Mounts, func(other Mount) bool { return other.Path == m.Path })
 		record, err := c.settingsRecord(fsm.KindMount, path)
 		deleteSettingsRecord(u, record)
 		return err

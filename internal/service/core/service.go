@@ -62,7 +62,7 @@ type Service struct {
 
 	instanceCache  atomic.Pointer[instance] // the last settings that the crypto unit has authenticated
 	generating     chan struct{}            // has a value while the key of an import token is generated
-	rates          sync.Map                 // name of a key ring → *tokenBucket
+	rates          sync.Map                 // id of a key ring's record → *tokenBucket
 	encryptions    encryptionCounter
 	uses           useRecorder
 	authorityCache workload.TrustCache

@@ -3,6 +3,7 @@ package core
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/fxamacker/cbor/v2"
 
@@ -38,8 +39,8 @@ func (c *call) settingsRecord(kind fsm.RecordKind, name string) (fsm.VaultRecord
 	if err != nil || r.Revision == 0 {
 		return fsm.VaultRecord{}, TranslateError(err)
 	}
-	valid, err := c.checkTags([][]byte{r.AuthenticatedData()}, []fsm.AuthTag{r.Tag})
-	if err == nil && !(valid[0] && r.Kind == kind && r.Name == name) { // nothing authenticates the index
+	isValid, err := c.isAuthentic(r.AuthenticatedData(), r.Tag)
+	if err == nil && !(isValid && r.Kind == kind && r.Name == name) { // nothing authenticates the index
 		err = ChangedOnDisk("key ring or mount", r.ID)
 	}
 	return r, TranslateError(err)
@@ -132,14 +133,14 @@ func (c *call) mount(path string) (m Mount, found bool, _ error) {
 	if known, ok := i.mounts.Load(path); ok {
 		return known.(Mount), true, nil
 	}
-	if m, found = i.Mount(path); found {
-		return m, true, nil
-	}
 	record, err := c.settingsRecord(fsm.KindMount, path)
-	if err != nil || record.Revision == 0 {
-		return m, false, err
+	if m, found = record.Mount(), record.Revision != 0; !found {
+		m, found = i.Mount(strings.Clone(path)) // the text may be part of a large request
 	}
-	if m = record.Mount(); i.loadedMounts.Add(1) <= maxCachedMounts {
+	if err != nil || !found {
+		return Mount{Path: path}, false, err
+	}
+	if i.loadedMounts.Add(1) <= maxCachedMounts {
 		i.mounts.Store(m.Path, m)
 	}
 	return m, true, nil
@@ -148,17 +149,16 @@ func (c *call) mount(path string) (m Mount, found bool, _ error) {
 // putMount makes an update store a new or changed mount. The update must have its own list of
 // mounts.
 func (c *call) putMount(u *fsm.UpdateInstance, m Mount) error {
+	record, err := c.settingsRecord(fsm.KindMount, m.Path)
 	switch at := slices.IndexFunc(u.Settings.Mounts, func(other Mount) bool { return other.Path == m.Path }); {
+	case err != nil:
+		return err
+	case record.Revision != 0 || at < 0 && m.Path != fsm.DefaultMount && c.hasSettingsRecords():
+		return c.putSettingsRecord(u, record, fsm.KindMount, m.Path, m)
 	case at >= 0:
 		u.Settings.Mounts[at] = m
-		return nil
-	case m.Path == fsm.DefaultMount || !c.hasSettingsRecords():
+	default:
 		u.Settings.Mounts = append(u.Settings.Mounts, m)
-		return nil
 	}
-	record, err := c.settingsRecord(fsm.KindMount, m.Path)
-	if err != nil {
-		return err
-	}
-	return c.putSettingsRecord(u, record, fsm.KindMount, m.Path, m)
+	return nil
 }
