@@ -51,7 +51,7 @@ func endsChains(before, after *Cluster) bool {
 }
 
 // noteCommit adds a batch to the journal, without counts of encryptions and the blobs of a rewrap.
-// A restore cancels that rewrap.
+// A restore cancels that rewrap. It also derives the index for lists, see deriveLists.
 func (s *Store) noteCommit(b *pebble.Batch) error {
 	j, e := s.journal, journalEntry{index: s.applied}
 	j.mu.Lock()
@@ -67,6 +67,7 @@ func (s *Store) noteCommit(b *pebble.Batch) error {
 			return err
 		case kind == pebble.InternalKeyKindRangeDelete:
 			e.ranges = append(e.ranges, [2][]byte{slices.Clone(key), slices.Clone(value)})
+		case key[0] == prefixList || key[0] == prefixListCount:
 		case kind == pebble.InternalKeyKindSet && (key[0] == prefixEncryptions || key[0] == prefixBlob && !bytes.HasPrefix(key, current)):
 		default:
 			e.keys = append(e.keys, string(key))
@@ -144,7 +145,7 @@ func (s *Store) applyChangeSet(encoded []byte) (err error) {
 		return fmt.Errorf("%w: %w", ErrUndecodable, err)
 	}
 	isEmpty := func(bounds [2][]byte) bool { return bytes.Compare(bounds[0], bounds[1]) >= 0 }
-	b := s.db.NewBatch()
+	b := s.db.NewIndexedBatch()
 	defer func() { err = errors.Join(err, b.Close()) }()
 	for _, bounds := range slices.DeleteFunc(set.RemovedRanges, isEmpty) {
 		err = cmp.Or(err, b.DeleteRange(bounds[0], bounds[1], nil))
@@ -153,12 +154,35 @@ func (s *Store) applyChangeSet(encoded []byte) (err error) {
 		err = cmp.Or(err, b.Delete(key, nil))
 	}
 	for _, pair := range set.Put {
-		err = cmp.Or(err, b.Set(pair[0], pair[1], nil))
+		err = cmp.Or(err, b.Set(pair[0], pair[1], nil), s.deriveLists(b, pair[0], pair[1]))
 	}
 	if err != nil {
 		return err
 	}
 	return commitBatch(b)
+}
+
+// deriveLists adds to b what a changed record means for the index of lists. Increments leave that
+// index out, since its build alone would exceed their limits. So it covers the same keys as in the
+// backup, and the restored cluster builds the rest.
+func (s *Store) deriveLists(b *pebble.Batch, key, value []byte) error {
+	t := &tx{from: b, store: s, control: s.control}
+	switch {
+	case bytes.Equal(key, dbKey(prefixBuiltIndexes)):
+		later, err := asRecord[builtIndexes](key, value)
+		if err != nil {
+			return err
+		}
+		t.copyControl().indexes = later
+		t.setProgress(indexOfKeys, s.control.indexes.Progress[indexOfKeys])
+	case bytes.HasPrefix(key, dbKey(prefixKey)) && t.isIndexed(indexOfKeys, key):
+		var before, after Key
+		if err := cmp.Or(decodeRecord(key, value, &after), getRecord(s.db, key, &before)); err != nil && !errors.Is(err, ErrNotFound) {
+			return err
+		}
+		t.updateLists(&before, &after)
+	}
+	return t.write(b)
 }
 
 // NewChanges is like NewKeys for all commands that an increment must save.
@@ -179,7 +203,7 @@ func (v *View) LastChange() uint64 {
 // increment.
 func isBookkeeping(command Command) bool {
 	switch c := command.(type) {
-	case *Group, *PutBatch, *CountEncryptions, *CountBridgeFailures, *NoteAPIKeyUses, *AdvanceWebhook, *DigestState, *SetUnitDown, *ReportStall, *RegisterUnit, *NoteSetting, *NoteSiteLink, *BuildIndexes:
+	case *Group, *PutBatch, *CountEncryptions, *CountBridgeFailures, *NoteAPIKeyUses, *AdvanceWebhook, *DigestState, *SetUnitDown, *ReportStall, *RegisterUnit, *NoteSetting, *NoteSiteLink:
 		return true
 	case *ChangeVaults:
 		return len(c.Put) == 1 && c.Put[0].Kind.row().isBookkeeping

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/hashicorp/raft"
 	"github.com/stretchr/testify/require"
 
@@ -31,7 +32,10 @@ func applyChanges(t *testing.T, s *Store, changes []byte) {
 
 func copyOfStore(t *testing.T, s *Store) *Store {
 	other := openStore(t, t.TempDir())
-	applyChanges(t, other, must(encMode.Marshal(savedRecords(t, s))))
+	for _, pair := range savedRecords(t, s).Put {
+		require.NoError(t, other.db.Set(pair[0], pair[1], pebble.NoSync))
+	}
+	require.NoError(t, other.load(other.db, other.subdir))
 	return other
 }
 

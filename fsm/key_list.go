@@ -178,10 +178,7 @@ func (l *lister) takePage(counts bool) {
 	p, skip, misses := &l.page, l.Offset, 0
 	for row, isSelected := range l.inOrder() {
 		if l.MaxMisses > 0 && (misses == l.MaxMisses || isSelected && !counts && len(p.IDs) == l.Limit) {
-			k := l.record(last.ID)
-			if p.Next, p.IsNextHidden = &last, !l.sees(&k); p.IsNextHidden {
-				last = keylist.Row{ID: last.ID}
-			}
+			p.Next = &last
 			return
 		}
 		last, p.Total = row, p.Total+int(oneIf(counts && isSelected))
@@ -248,7 +245,8 @@ func (l *lister) release(rows []keylist.Row) []keylist.Row {
 }
 
 // examined returns the keys after a row that the query may select, and whether it does. Without an
-// index, and for an exact name, the order must be keylist.ByID.
+// index, and for an exact name, the order must be keylist.ByID. It leaves out keys outside the
+// scope: if they could end a page, its cursor would tell something about them.
 func (l *lister) examined(o keylist.Order, after *keylist.Row) iter.Seq2[keylist.Row, bool] {
 	if !l.view.hasIndex(indexOfKeys) {
 		return l.scanned(after)
@@ -271,7 +269,9 @@ func (l *lister) examined(o keylist.Order, after *keylist.Row) iter.Seq2[keylist
 			isSelected := true
 			if l.Match != nil {
 				k := l.record(row.ID)
-				row, isSelected = k.listRow(), l.selects(&k)
+				if row, isSelected = k.listRow(), l.selects(&k); l.err == nil && !l.sees(&k) {
+					continue
+				}
 			}
 			if l.err != nil || !yield(row, isSelected) {
 				return
@@ -296,7 +296,7 @@ func (l *lister) scanned(after *keylist.Row) iter.Seq2[keylist.Row, bool] {
 	return func(yield func(keylist.Row, bool) bool) {
 		l.fail(l.view.scanCandidates(filter, from, maxCandidates, func(key, value []byte) (bool, error) {
 			k, err := asRecord[Key](key, value)
-			return err == nil && l.step(&l.page.Records) && yield(k.listRow(), l.selects(&k)), err
+			return err == nil && l.step(&l.page.Records) && (!l.sees(&k) || yield(k.listRow(), l.selects(&k))), err
 		}))
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/stretchr/testify/require"
 
 	"tumbler/internal/format/keylist"
@@ -167,9 +168,7 @@ func (r *listedKeys) compareWithScan(t *testing.T, queries int) {
 			page = must(v.ListKeys(t.Context(), q))
 			got, total, q.After = append(got, page.IDs...), total+page.Total, page.Next
 			require.LessOrEqual(t, len(got), len(want), "%+v", q)
-			if q.After != nil && !slices.ContainsFunc(visible, func(k *Key) bool { return k.ID == q.After.ID }) {
-				require.True(t, page.IsNextHidden && *q.After == keylist.Row{ID: q.After.ID}, "the cursor shows another team's key")
-			}
+			require.True(t, q.After == nil || slices.ContainsFunc(visible, func(k *Key) bool { return k.ID == q.After.ID }), "a foreign cursor")
 		}
 		require.Len(t, want, total, "%+v", q)
 		require.True(t, q.Skims || slices.Equal(want, got), "with cursors: %+v", q)
@@ -308,14 +307,47 @@ func TestEntriesOfListsNeverChange(t *testing.T) {
 	k.Updated.At, k.Deleted.At, k.Versions = 4, 5, []KeyVersion{{Number: 2, Imported: true, Created: Change{At: 6}}}
 	entries, counters := listEntries(k)
 	sum := sha256.Sum256(fmt.Append(nil, usual, entries, counters))
-	require.Equal(t, "GOLDEN", fmt.Sprintf("%X", sum[:8]))
+	require.Equal(t, "FE895CBF735CA2D1", fmt.Sprintf("%X", sum[:8]))
 }
 
 func TestARotationWritesNoEntryOfLists(t *testing.T) {
 	w := newRewrappingCluster(t, 3)
-	require.NoError(t, w.store.db.DeleteRange(dbKey(prefixListCount), dbKey(prefixList+1), nil))
+	require.NoError(t, w.store.db.DeleteRange(dbKey(prefixListCount), dbKey(prefixList+1), pebble.NoSync))
 	w.advanceTo(StateComplete)
 	require.NoError(t, scanRange(w.store.db, dbKey(prefixListCount), dbKey(prefixList+1), func(key, _ []byte) (bool, error) {
 		return false, fmt.Errorf("it has written %q", key)
 	}))
+}
+
+func TestIncrementsLeaveOutTheIndexOfLists(t *testing.T) {
+	r := newListedKeys(t, IndexLevel, 1)
+	r.store.config.KeepsChanges = true
+	r.mustPropose(r.bulk(100, 1, func(int) KeyMetadata { return KeyMetadata{Name: r.name(), KeyRing: r.ring()} }))
+	r.mustPropose(&BuildIndexes{Limit: 50})
+	restored := copyOfStore(t, r.store)
+	follow := func(maxSize int) {
+		v := r.view()
+		defer v.Close()
+		applyChanges(t, restored, must(v.Changes(restored.AppliedIndex(), maxSize, anyBlob)))
+		checkIndex(t, restored)
+	}
+	r.mustPropose(&BuildIndexes{Limit: 999})
+	follow(1000)
+	for range 40 {
+		_, _ = r.propose(r.anyChange(), nil)
+	}
+	follow(1 << 20)
+	require.Equal(t, []indexID{indexOfKeys}, restored.control.missingIndexes())
+}
+
+func FuzzListEntry(f *testing.F) {
+	f.Add([]byte{0, 0xff}, int64(1), int64(-2))
+	f.Fuzz(func(t *testing.T, data []byte, a, b int64) {
+		k := &Key{Created: Change{At: Time(a)}, Updated: Change{At: Time(b)}, Metadata: KeyMetadata{Name: string(data), Expires: Time(b)}}
+		g := listGroup{listClass: k.listClass()}
+		g.rowOf(keylist.Name, data, data) // a damaged entry must not stop the node
+		entries := listPositions(k, g.listClass)
+		e := entries[slices.IndexFunc(entries, func(e indexEntry) bool { return e.key[0] == g.position(keylist.Name) })]
+		require.Equal(t, k.listRow(), g.rowOf(keylist.Name, e.key, e.value))
+	})
 }

@@ -154,7 +154,7 @@ func (r *Salvaged) patch(committed uint64) {
 		r.CanApply = isExact && hasCluster
 		r.mayDiffer = len(d.Doubtful) > 0 || r.hasHoleIn(prefixInstance, prefixRetirement, prefixRevocation, prefixSignIn, prefixAccessList,
 			prefixOrder, prefixRotation, prefixStatement, prefixApproval, prefixUnit, prefixStanding, prefixProposal, prefixQuarantine, prefixSites) ||
-			r.hasHoleIn(slices.DeleteFunc(indexPrefixes(), func(p byte) bool { return p == prefixList })...) // no command reads those entries
+			r.hasHoleIn(slices.DeleteFunc(indexPrefixes(), func(p byte) bool { return p == prefixList || p == prefixRecordList })...) // no command reads those entries
 		r.patchOrders()
 		r.patchLockout()
 		r.mayDiffer = r.mayDiffer || r.mayLackKeyRings()

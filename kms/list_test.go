@@ -53,7 +53,8 @@ func TestCursorsShowOnlyTheKeysOfATeam(t *testing.T) {
 			}
 		}
 	}
-	for _, o := range []kms.ListOptions{{Cursor: "x"}, {Cursor: "start", Offset: 1}, {Skim: true}, {Cursor: kms.FormatID(ids[0]), Sort: "name"}} {
+	for _, o := range []kms.ListOptions{{Cursor: "x"}, {Cursor: "start", Offset: 1}, {Skim: true}, {Cursor: "start", Search: "k", Count: true},
+		{Cursor: kms.FormatID(ids[0]), Sort: "name"}} {
 		wantError(t, errorOf(c.list(team, o)), kms.ErrBadQuery)
 	}
 }

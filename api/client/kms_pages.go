@@ -31,7 +31,7 @@ type KeyPage struct {
 // selected all the time appears exactly once, whatever else changes. o.Offset must be 0. An error
 // ends the sequence.
 //
-// Each page costs a node a limited amount of work. With nodes of earlier releases Pages uses
+// A node begins each page where the last one ended. With nodes of earlier releases Pages uses
 // offsets, for which later pages cost more. A cursor works with every node, and does not expire.
 func (k *KMS) Pages(ctx context.Context, o ListOptions) iter.Seq2[KeyPage, error] {
 	o.Limit = cmp.Or(max(o.Limit, 0), defaultPageSize)
@@ -81,14 +81,8 @@ func (o ListOptions) startPosition() (listPosition, error) {
 }
 
 func (k *KMS) pageAt(ctx context.Context, o ListOptions, at *listPosition) (keys []Key, hasMore bool, err error) {
-	byID := cmp.Or(at.lastID, firstCursor)
-	asked := cmp.Or(at.cursor, byID)
-	answer, err := k.keysAfter(ctx, o.request(), asked)
-	isRefused := HasReason(err, reasonBadQuery)
-	switch at.cursor = answer.Metadata.NextCursor; {
-	case isRefused && asked != byID: // a rotation after a break-in has replaced the key of cursors
-		return k.pageAt(ctx, o, at)
-	case isRefused, err == nil && !answer.Metadata.HasCursors:
+	answer, err := k.keysAfter(ctx, o.request(), cmp.Or(at.cursor, at.lastID, firstCursor))
+	if at.cursor = answer.Metadata.NextCursor; HasReason(err, reasonBadQuery) || err == nil && !answer.Metadata.HasCursors {
 		return k.pageByOffset(ctx, o, at)
 	}
 	return answer.Resources, at.cursor != "", err

@@ -122,8 +122,8 @@ type Query struct {
 	Offset, Limit int
 	Count         bool // set Page.Total
 
-	// MaxMisses ends the page after that many records of keys that are not selected. With 0 the
-	// page is complete, and has no Next.
+	// MaxMisses ends the page after that many records in the scope that are not selected. With 0
+	// the page is complete, and has no Next.
 	MaxMisses int
 	After     *Row // Next of the page before
 	// Skims makes a page examine MaxMisses keys, selected or not, even if it is full before. Total
@@ -135,10 +135,8 @@ type Query struct {
 type Page struct {
 	IDs   []order.ID
 	Total int // of all pages
-	// Next is the last key that the page has examined, or nil for the last page. If IsNextHidden is
-	// set, that key is outside the scope, and the row has only its id.
-	Next         *Row
-	IsNextHidden bool
+	// Next is the last key that the page has examined, or nil for the last page. It is in the scope.
+	Next *Row
 
 	Entries, Records int // how many entries of the index, and how many records, were read
 }

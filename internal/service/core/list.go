@@ -17,7 +17,6 @@ const (
 	FirstCursor = "start"
 
 	maxMissesInPage = 10_000 // a page with a cursor ends after this number of records that it does not select
-
 )
 
 // ListOptions select keys. The zero value selects the first 200 keys that are not deleted.
@@ -151,6 +150,8 @@ func (o ListOptions) query() (q keylist.Query, err error) {
 		return q, ErrBadQuery.WithDetail("skim: it needs a cursor; give cursor=%s for the first keys", FirstCursor)
 	case o.Cursor != "" && o.Offset != 0 && !o.Skim:
 		return q, ErrBadQuery.WithDetail("offset: leave it out if the query has a cursor")
+	case o.Cursor != "" && o.Count && !o.Skim && q.Match != nil && q.Exact == "":
+		return q, ErrBadQuery.WithDetail("totalCount: each page of this search would read all keys; give skim=true, and add up the counts")
 	case o.Cursor != "":
 		q.MaxMisses, q.Skims = maxMissesInPage, o.Skim
 	}
@@ -186,12 +187,12 @@ func (c *call) listScope() (s keylist.Scope, err error) {
 }
 
 // sealListCursor returns the cursor of the next page. That of an unsorted list is an id, which
-// stays valid for ever. It is encrypted if the caller may not see that key, or if it has a name.
+// stays valid for ever. Others are encrypted, since they have a name, and clients may log them.
 func (c *call) sealListCursor(o ListOptions, page keylist.Page) (string, error) {
 	switch {
 	case page.Next == nil:
 		return "", nil
-	case o.Sort == "" && !page.IsNextHidden:
+	case o.Sort == "":
 		return FormatID(page.Next.ID), nil
 	}
 	cursors, err := c.listCursors(o)
