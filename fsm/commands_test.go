@@ -87,6 +87,9 @@ func sampleCommands() []sample {
 		{"18f7c233ff83fa26", &FinishCleanup{Index: 1, At: 2}},
 		{"dd0f42799ba260f7", &CountEncryptions{Counts: []EncryptionCount{{Key: id, Version: 1, Messages: 2}}, At: 3}},
 		{"67b5c50d22326ba3", &UpdateKey{Key: id, MinVersion: 2}},
+		{"ff686b9f96198199", &UpdateKey{Key: id, Registered: &RegistrationChange{
+			RegistrationTotals{RegistrationTally{2, digest}, RegistrationTally{1, digest}}, RecordRevision{id, 3}, &VaultRecord{ID: id},
+		}}},
 		{"bd08d845be96ae35", &UpdateKey{
 			Key: id, ExpectedRevision: 1, By: "b", At: 61, Tag: AuthTag{62}, Request: 63, State: KeySuspended, KeyRing: "r", AddAlias: "a", RemoveAlias: "b",
 			Policies: &policies, Authorization: &DeletionAuthorization{APIKey: id, Person: "p", Expires: 64}, Unregister: "u", Sync: true,

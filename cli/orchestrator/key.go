@@ -147,10 +147,16 @@ func copyStatus(k client.ManagedKey, held client.KeyCopy) string {
 	return text
 }
 
+// maxVersions is how many versions a node lets a managed key have.
+const maxVersions = 250
+
 func printKey(w io.Writer, k client.ManagedKey) {
 	schedule := rotation(&k.Rotation)
 	if !k.NextRotation.IsZero() {
 		schedule += ", next at " + command.FormatTime(k.NextRotation)
+	}
+	if k.Version >= maxVersions {
+		schedule += "; the key has too many versions for another rotation: create a new key, and move your programs to it"
 	}
 	printFields(w, keyEntry(k), "Template", template(k), "State", words(k.State), "Algorithm", "AES-"+k.Size, "Version", version(k), "Rotation", schedule,
 		"Activation", k.Activation, "Expiration", k.Expiration)
