@@ -73,7 +73,7 @@ func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 	var r VaultRecord
 	if err := getRecord(from, dbKey(prefixVaultRecord, f.ID[:]), &r); errors.Is(err, ErrNotFound) {
 		if check := f.record.Kind.row().checkIsMissed; check != nil {
-			return !errors.Is(check(from, f.record), ErrKeyState), nil // takeRecord reports other errors
+			return !errors.Is(check(from, f.record, true), ErrKeyState), nil // takeRecord reports other errors
 		}
 		return !f.record.Kind.row().hasVersions || versionsOf(f.record) != nil, nil
 	} else if err != nil || !r.Kind.row().hasVersions {

@@ -121,7 +121,8 @@ type kindRow struct {
 	checkIntake func(*tx, *TakeKey) error
 	// checkIsMissed is for records that a key counts. It returns ErrKeyState if the key has all of
 	// them, so that a rescue must not add this one, and ErrKeyNotFound without the key. It may be nil.
-	checkIsMissed func(reader, *VaultRecord) error
+	// Without counts it reads only the key.
+	checkIsMissed func(_ reader, _ *VaultRecord, counts bool) error
 	// newKeys returns how many keys without a blob a change adds, for View.NewKeys. nil:
 	// countEachChange if the kind is rescued withChanges, or else none.
 	newKeys func(*tx, recordChange) int

@@ -3,7 +3,6 @@ package fsm
 import (
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -208,64 +207,5 @@ func (t *tx) removeRegistrations(k *Key) error {
 	return eachRegistration(t.from, k.ID, func(r *VaultRecord) error {
 		t.sweptRegistrations++
 		return t.removeRecord(r, Change{})
-	})
-}
-
-// checkRegistrationIsMissed implements kindRow.checkIsMissed. A key misses records if it counts more
-// than the state has, as it does when it was just taken from another history.
-func checkRegistrationIsMissed(from reader, r *VaultRecord) error {
-	id, resource := r.registeredKey()
-	var k Key
-	if err := getRecord(from, dbKey(prefixKey, id[:]), &k); errors.Is(err, ErrNotFound) {
-		return ErrKeyNotFound.with("its key is missing")
-	} else if err != nil {
-		return err
-	}
-	notMissed := ErrKeyState.with("its key does not count it")
-	if k.Purged || k.Revision < r.Revision || k.RegistrationID(resource) != r.ID {
-		return notMissed
-	}
-	stored := uint32(0)
-	err := scanPrefix(from, registrationPrefix(id, ""), func(_, _ []byte) (bool, error) { stored++; return true, nil })
-	if err == nil && stored >= k.Registered.All.Count {
-		return notMissed
-	}
-	return err
-}
-
-// settleRegistrations removes the registrations of lost keys, and lets each key count the records
-// that it has. It never lowers a count: only a Writer may give up a guard.
-func (m *filler) settleRegistrations() {
-	stored, k := map[ID]RegistrationTotals{}, Key{}
-	eachRecord(m.mender, m.db, prefixVaultRecord, func(key []byte, r *VaultRecord) {
-		if r.Kind != KindRegistration {
-			return
-		}
-		id, resource := r.registeredKey()
-		if k.ID != id {
-			k = Key{}
-			m.get(dbKey(prefixKey, id[:]), &k)
-		}
-		if k.Purged || k.RegistrationID(resource) != r.ID {
-			m.remove(key)
-			return
-		}
-		stored[id] = stored[id].Replace(&VaultRecord{}, r)
-	})
-	eachRecord(m.mender, m.db, prefixKey, func(key []byte, k *Key) {
-		found, totals := stored[k.ID], k.Registered
-		if found.All.Count >= totals.All.Count {
-			totals.All = found.All
-		}
-		if found.Preventing.Count >= totals.Preventing.Count {
-			totals.Preventing = found.Preventing
-		}
-		if totals != k.Registered && m.changeKey(k, func(k *Key) { k.Registered = totals }) == nil {
-			m.put(key, k)
-		}
-		if !k.Purged && found != k.Registered {
-			m.warn("key", k.ID, k.Metadata.Name, fmt.Sprintf("some of its registrations are lost, and still guard it: "+
-				"create them again, and then run `tumbler kms registration delete %s lost`", k.ID))
-		}
 	})
 }

@@ -20,11 +20,13 @@ func (w *testCluster) registering(resource string) *UpdateKey {
 }
 
 // missedRegistration returns a record that key 1 counts, and that the state lacks.
-func (w *testCluster) missedRegistration() VaultRecord {
-	c := w.registering("crn")
-	r := *c.Registered.New
-	w.mustPropose(c)
-	w.mustPropose(&ChangeVaults{Delete: []RecordRevision{{r.ID, r.Revision}}})
+func (w *testCluster) missedRegistration() (r VaultRecord) {
+	for _, resource := range []string{"a", "b"} { // the last missing record would have to fit the sum
+		c := w.registering(resource)
+		r = *c.Registered.New
+		w.mustPropose(c)
+		w.mustPropose(&ChangeVaults{Delete: []RecordRevision{{r.ID, r.Revision}}})
+	}
 	r.Revision = 1
 	return r
 }
@@ -75,4 +77,26 @@ func TestASalvageKeepsTheGuardOfRegistrations(t *testing.T) {
 			requireRecord(t, damaged, *c.Registered.New)
 		}
 	}
+}
+
+func TestADeletedRegistrationDoesNotReplaceALostOne(t *testing.T) {
+	w := newInitializedCluster(t, 1)
+	first := w.registering("deleted")
+	w.mustPropose(first)
+	deleted := first.Registered.New
+	w.mustPropose(&UpdateKey{Key: first.Key, Registered: &RegistrationChange{Old: RecordRevision{deleted.ID, deleted.Revision}}})
+	second := w.registering("lost")
+	w.mustPropose(second)
+	lost := second.Registered.New
+	w.mustPropose(&ChangeVaults{Delete: []RecordRevision{{lost.ID, lost.Revision}}})
+	for _, r := range []*VaultRecord{deleted, lost} {
+		require.Equal(t, r == lost, must(viewOf(t, w.store).Lacks(FoundKey{ID: r.ID, record: r}, nil)))
+	}
+	damaged := copyOfStore(t, w.store)
+	findings := must(damaged.MendSalvaged(Mending{
+		Committed: []Command{first}, Header: func([]byte) salvage.Blob { return salvage.Blob{} },
+		Retag: func(_ [][]byte, _ []byte, tag AuthTag, _ []byte) (AuthTag, error) { return tag, nil },
+	}))
+	require.Contains(t, fmt.Sprint(findings), "still guard it")
+	require.Equal(t, second.Registered.Totals, must(viewOf(t, damaged).Key(first.Key)).Registered)
 }

@@ -47,6 +47,8 @@ func (r *Salvaged) Replay(entry *raft.Log) (left []GroupedCommand, err error) {
 			r.deleted[c.ID] = !isOld || !r.has(dbKey(prefixAPIKey, c.ID[:]))
 		case *ChangeVaults:
 			isLeft = isLeft || r.overridesOthers(c)
+		case *UpdateKey:
+			isLeft = isLeft || r.overridesOthers(c.Registered.asRecords())
 		case *PutBatch:
 			isLeft = false
 		}
@@ -264,12 +266,7 @@ func (m *filler) fillFromCommand(c Command, isAccepted bool) {
 func (m *filler) redo(command Command) {
 	switch c := command.(type) {
 	case *UpdateKey:
-		m.redoKey(c)
-		records := c.Registered.asRecords()
-		for _, r := range records.Put { // a resource can register again
-			delete(m.deleted, r.ID)
-		}
-		m.redoRecords(records)
+		m.redoUpdate(c)
 	case *AddKeyVersion, *DeleteKey, *PurgeKey, *RestoreKey, *TrimKey:
 		m.redoKey(c.(KeyCommand))
 	case *ChangeVaults:

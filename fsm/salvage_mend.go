@@ -356,6 +356,9 @@ func (m *filler) checkTags() {
 				m.warn(r.Kind.row().name, r.ID, r.Name, "it is REMOVED, since its tag is not valid: create it again")
 				return
 			}
+			if r, ok := s.record.(*VaultRecord); ok && r.Kind.Traits().IsCounted { // its key then misses it
+				m.remove(key)
+			}
 			kind := cmp.Or(map[byte]string{prefixKey: "key", prefixAPIKey: "API key", prefixSignIn: "sign-in rule or issuer"}[prefix], "record")
 			m.noteLoss(kind, idAtEnd(key), "", "nobody can use it, since its tag is not valid")
 		})

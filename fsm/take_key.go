@@ -210,7 +210,7 @@ func (t *tx) takeRecord(r *VaultRecord, hasBlob bool, taker KeyTaker) error {
 		}
 	}
 	if check := r.Kind.row().checkIsMissed; check != nil {
-		if err := check(t.from, r); err != nil {
+		if err := check(t.from, r, false); err != nil { // View.Lacks has counted
 			return err
 		}
 	}

@@ -149,6 +149,7 @@ func TestALostRegistrationStillGuardsItsKey(t *testing.T) {
 	wantError(t, errorOf(c.service.Delete(ctx, c.manager, key, true)), kms.ErrDeletionPrevented)
 	require.ErrorContains(t, c.trimToCurrent(key), "registration delete "+key+" lost")
 	c.register(key, "other", false)
+	require.Len(t, c.metadata(key).Registrations, 2)
 	c.must(c.service.DeleteRegistration(ctx, c.writer, key, "lost"))
 	c.must(c.trimToCurrent(key))
 	wantError(t, errorOf(c.service.Delete(ctx, c.manager, key, false)), kms.ErrProtectedResource)
@@ -164,4 +165,15 @@ func TestAnOlderRegistrationAllowsNoTrim(t *testing.T) {
 	c.must(errorOf(c.service.ReplaceRegistration(ctx, c.writer, key, kms.NewRegistration{Resource: resource("orders"), Version: key})))
 	editRecord(c, 'v', id, func(r *fsm.VaultRecord) { *r = older })
 	wantError(t, c.trimToCurrent(key), kms.ErrKeyState)
+}
+
+func TestARegistrationWithAWrongTagCanBeDeleted(t *testing.T) {
+	c := newTestService(t)
+	key := c.mustCreate(kms.NewKey{}).ID
+	c.register(key, "orders", true)
+	id := c.keyRecord(key).RegistrationID(resource("orders"))
+	editRecord(c, 'v', id, func(r *fsm.VaultRecord) { r.Revision++; r.Tag[0]++ })
+	wantError(t, c.service.DeleteRegistration(t.Context(), c.writer, key, resource("orders")), kms.ErrRecordNotAuthentic)
+	editRecord(c, 'v', id, func(r *fsm.VaultRecord) { r.Revision-- })
+	c.must(c.service.DeleteRegistration(t.Context(), c.writer, key, resource("orders")))
 }

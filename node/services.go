@@ -32,8 +32,9 @@ func (n *Node) openServices() (err error) {
 	config := n.config
 	authorities, _ := readServerCA(config.Keystores.CA) // openOrchestrator reports an error
 	n.kms, err = kms.New(kms.Config{
-		Endpoints: endpoint.Policy{Authorities: authorities, PlainHTTPOnLoopback: config.Keystores.PlainHTTPOnLoopback},
-		Proposer:  newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
+		OmitsRegistrations: true,
+		Endpoints:          endpoint.Policy{Authorities: authorities, PlainHTTPOnLoopback: config.Keystores.PlainHTTPOnLoopback},
+		Proposer:           newKMSProposer(n.replica, n.clientLatency), Reader: kmsReader{n.replica, n.clientLatency}, Unit: n.unit, Auditor: rest.Auditor{}, Now: n.clock.Now,
 		OnDamagedBlob: n.damaged.add, OnKeyUse: n.requestMetrics.countKeyUse, OnKeyRingLimit: n.requestMetrics.countRefusal,
 		EnableAfter: config.Keys.EnableAfter, RestoreAfter: config.Keys.RestoreAfter, PurgeAfter: config.Keys.PurgeAfter,
 		PolicyMonth: config.Keys.PolicyMonth, PrivateNetworks: config.Keys.privateNetworks(),

@@ -84,10 +84,13 @@ func (c *Call) AddAlias(key fsm.Key, alias string) (fsm.Key, error) {
 	return after, TranslateError(err)
 }
 
-// Registrations returns the registrations of a key, or none if it cannot read or authenticate them.
-// RegistrationPage reports that error.
+// Registrations returns the registrations of a key. If it cannot read or authenticate them, it
+// returns one with the resource "lost". RegistrationPage reports that error.
 func (c *Call) Registrations(key fsm.Key) (all []Registration) {
-	page, _ := c.RegistrationPage(key, RegistrationOptions{Limit: RegistrationLimit})
+	page, err := c.RegistrationPage(key, RegistrationOptions{Limit: RegistrationLimit})
+	if err != nil {
+		return []Registration{c.call.lostRegistration(&key, nil)}
+	}
 	return page.Registrations
 }
 

@@ -43,13 +43,11 @@ type Key struct {
 	// Authorization is the first of two authorizations to delete the key; nil: there is none, or it
 	// has ended.
 	Authorization      *fsm.DeletionAuthorization
-	AuthorizedByCaller bool // the caller has given Authorization, so another user must delete the key
-	// Registrations has only those that are older than fsm.IndexLevel, or came with CopyKey.
-	// Service.Registrations returns all.
-	Registrations []Registration
-	MinVersion    uint32 // number of the lowest version that is not switched off
-	NeedsMaterial bool   // only the owner can bring the next version
-	CopiedFrom    string // id of the old service's instance; "" unless CopyKey has made the key
+	AuthorizedByCaller bool           // the caller has given Authorization, so another user must delete the key
+	Registrations      []Registration // empty with Config.OmitsRegistrations
+	MinVersion         uint32         // number of the lowest version that is not switched off
+	NeedsMaterial      bool           // only the owner can bring the next version
+	CopiedFrom         string         // id of the old service's instance; "" unless CopyKey has made the key
 
 	RegistrationCount       int    // of all registrations
 	PreventingRegistrations int    // how many of them prevent the deletion of the key
@@ -108,8 +106,8 @@ func (c *call) toKey(k fsm.Key) Key {
 	if k.State == Suspended {
 		out.EnableFrom = k.DisabledAt.Time().Add(c.service.cfg.EnableAfter)
 	}
-	for _, r := range k.Registrations {
-		out.Registrations = append(out.Registrations, c.registrationOf(&k, r))
+	if out.RegistrationCount > 0 && !c.service.cfg.OmitsRegistrations {
+		out.Registrations = (&Call{c}).Registrations(k)
 	}
 	return out
 }

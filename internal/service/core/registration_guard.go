@@ -29,7 +29,7 @@ func (c *call) checkNotRegistered(key *fsm.Key, force bool) error {
 	switch page, err := c.registrationsOf(key, o); {
 	case err != nil:
 		return err
-	case len(page.Registrations) == 0:
+	case len(page.Registrations) == 0 || page.Registrations[0].Resource == lostRegistrations:
 		return refusal.WithDetail("key %s protects registered resources, but %s", FormatID(key.ID), lostRegistrationsAdvice(key))
 	case preventing > 0:
 		return refusal.WithDetail("the registration of %s prevents the deletion of key %s", page.Registrations[0].Resource, FormatID(key.ID))
@@ -70,7 +70,7 @@ func (c *call) storedRegistrations(key *fsm.Key) (all []fsm.Registration, totals
 		}
 		return true, err
 	})
-	if err == nil {
+	if err == nil && totals != key.Registered { // otherwise the tag of the key covers them
 		err = (&Call{c}).Authenticate(records...)
 	}
 	return all, totals, err

@@ -200,7 +200,8 @@ func (l *registrationList) addKey(key *fsm.Key) error {
 		l.key, l.place = key.ID, ""
 	}
 	count := l.countOf(key.RegistrationCounts())
-	isOffPage := l.selected+count <= l.Offset || l.isCounting && l.isFull()
+	end := l.selected + count
+	isOffPage := end <= l.Offset || l.isCounting && l.isFull()
 	if l.miss(missesOfAKey); l.isDone || count == 0 || isOffPage && l.selectsAnyResource() {
 		l.selected += count
 		return nil
@@ -217,7 +218,31 @@ func (l *registrationList) addKey(key *fsm.Key) error {
 	if l.isDone || key.Registered == (fsm.RegistrationTotals{}) {
 		return nil
 	}
-	return l.addRecords(key, strings.TrimPrefix(max(after, placeInRecord), placeInRecord))
+	err := l.addRecords(key, strings.TrimPrefix(max(after, placeInRecord), placeInRecord))
+	if l.Cursor == "" && l.selectsAnyResource() && l.selected < end && !l.isDone {
+		l.addLost(key, end)
+	}
+	return err
+}
+
+// addLost lists the registrations that a key counts and that have no record, until end are selected.
+// So offsets and totals fit together.
+func (l *registrationList) addLost(key *fsm.Key, end int) {
+	if now, _ := l.call.view.Key(key.ID); now.Registered != key.Registered { // the call has got a newer view
+		return
+	}
+	for l.selected < end && !l.isDone {
+		if l.pass(l.place, true) {
+			l.page.Registrations = append(l.page.Registrations, l.call.lostRegistration(key, l.PreventKeyDeletion))
+		}
+	}
+}
+
+// lostRegistration describes a registration without a record. Unless prevents says otherwise, it
+// prevents the deletion if any registration of the key does.
+func (c *call) lostRegistration(key *fsm.Key, prevents *bool) Registration {
+	_, preventing := key.RegistrationCounts()
+	return c.registrationOf(key, fsm.Registration{Resource: lostRegistrations, PreventKeyDeletion: *cmp.Or(prevents, new(preventing > 0))})
 }
 
 // addRecords adds the registrations of a key that have a record, and sort behind a resource.

@@ -3,8 +3,10 @@ package core
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 
 	"tumbler/fsm"
 	"tumbler/label"
@@ -200,6 +202,11 @@ func (c *call) findRegistration(key *fsm.Key, resource string) (record fsm.Vault
 	}
 	if record, r, err = c.readRegistration(key, resource); err == nil && record.Revision != 0 {
 		err = (&Call{c}).Authenticate(record)
+	}
+	if errors.Is(err, ErrRecordNotAuthentic) && record.Revision != 0 { // if only its tag is wrong, a Writer can replace or delete it
+		if all, _, failed := c.storedRegistrations(key); failed == nil && slices.ContainsFunc(all, func(own fsm.Registration) bool { return own == r && r.Resource == resource }) {
+			err = nil
+		}
 	}
 	return record, r, err
 }

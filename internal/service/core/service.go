@@ -40,6 +40,10 @@ type Config struct {
 	// Endpoints says which addresses a bridge may call, and with which CAs.
 	Endpoints endpoint.Policy
 
+	// OmitsRegistrations leaves Key.Registrations empty, so that a key with thousands of them is as
+	// fast to describe as any other. Nodes set it.
+	OmitsRegistrations bool
+
 	Now func() time.Time // returns the cluster's time; nil: time.Now
 
 	// OnDamagedBlob, if set, gets the number of a blob that the crypto unit could not decrypt for a
