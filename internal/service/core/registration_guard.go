@@ -57,7 +57,7 @@ func (c *call) checkNotRegisteredBelow(key *fsm.Key, number uint32) error {
 }
 
 // storedRegistrations returns all registrations of a key that have an authentic record of their own
-// on this node, and their totals.
+// on this node, and their totals. It returns both also with ErrRecordNotAuthentic for a wrong tag.
 func (c *call) storedRegistrations(key *fsm.Key) (all []fsm.Registration, totals fsm.RegistrationTotals, err error) {
 	if now, err := c.view.Key(key.ID); err == nil && now.Revision != key.Revision { // the call has got a newer view
 		return nil, totals, fsm.ErrRevisionConflict
@@ -70,7 +70,7 @@ func (c *call) storedRegistrations(key *fsm.Key) (all []fsm.Registration, totals
 		}
 		return true, err
 	})
-	if err == nil && totals != key.Registered { // otherwise the tag of the key covers them
+	if err == nil { // the totals alone are not enough: many forged records can be made to fit a sum
 		err = (&Call{c}).Authenticate(records...)
 	}
 	return all, totals, err

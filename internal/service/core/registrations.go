@@ -204,7 +204,7 @@ func (c *call) findRegistration(key *fsm.Key, resource string) (record fsm.Vault
 		err = (&Call{c}).Authenticate(record)
 	}
 	if errors.Is(err, ErrRecordNotAuthentic) && record.Revision != 0 { // if only its tag is wrong, a Writer can replace or delete it
-		if all, _, failed := c.storedRegistrations(key); failed == nil && slices.ContainsFunc(all, func(own fsm.Registration) bool { return own == r && r.Resource == resource }) {
+		if all, totals, _ := c.storedRegistrations(key); totals == key.Registered && r.Resource == resource && slices.Contains(all, r) {
 			err = nil
 		}
 	}
