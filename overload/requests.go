@@ -220,7 +220,7 @@ func (c *Call) End() {
 	c.EndBody()
 	c.EndHeavy()
 	if c.caller != "" && !c.hasScanned {
-		c.all.scans.NoteShortCall(c.caller)
+		c.all.scans.NoteShortCall(c.scan.Team(), c.caller)
 	}
 	if c.anonymous && !c.public && c.conn.failures.Add(1) > 4*maxAnonymousFailures {
 		c.conn.evict()

@@ -5,6 +5,7 @@ import (
 
 	"tumbler/api/grep11"
 	"tumbler/api/grep11/wire"
+	"tumbler/cryptoki"
 	"tumbler/fsm"
 	"tumbler/kms"
 	"tumbler/tests/testcluster"
@@ -20,5 +21,9 @@ func TestFindObjectsUsesTheTurnsOfItsToken(t *testing.T) {
 		if waits := testcluster.WaitsForTurn(t, server.Requests, "", busy, find); waits != want {
 			t.Errorf("while team %x is busy, FindObjects waits: %v", busy, waits)
 		}
+	}
+	byLabel := &wire.FindObjectsRequest{Session: session, Template: wire.AttributesOf(cryptoki.Template{cryptoki.CKA_LABEL: []byte("web")})}
+	if testcluster.WaitsForTurn(t, server.Requests, "", string(session.Token), func() { answer[wire.ObjectList](f, "Tokens.FindObjects", byLabel) }) {
+		t.Error("a search for a label waits for lists")
 	}
 }

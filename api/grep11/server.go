@@ -30,6 +30,7 @@ import (
 
 	"tumbler/api/grep11/wire"
 	"tumbler/audit"
+	"tumbler/cryptoki"
 	"tumbler/cryptounit"
 	"tumbler/ep11"
 	"tumbler/internal/service/call"
@@ -270,7 +271,17 @@ func (r *request) receive(m method, conn *connection, limits *overload.Call, str
 	if err := decode(raw.ReadOnlyData(), message.(proto.Message)); err != nil || m.cost == (overload.Cost{}) {
 		return err
 	}
+	if isLookup(message) {
+		m.cost = overload.Cost{Heavy: 1}
+	}
 	return limits.Admit(r.ctx, caller, m.cost)
+}
+
+// isLookup reports whether a message asks for objects by label or id. An index answers that, and
+// many programs do it before each signature, so it must not wait for lists.
+func isLookup(message any) bool {
+	find, ok := message.(*wire.FindObjectsRequest)
+	return ok && (find.Template[uint64(cryptoki.CKA_LABEL)] != nil || find.Template[uint64(cryptoki.CKA_ID)] != nil)
 }
 
 // end writes the result of a call to the audit log. It returns what the client gets instead of the

@@ -5,7 +5,7 @@
 //     half is left to short calls such as wrap, which never wait here.
 //  2. The teams get turns one after the other, and so do the callers of a team. So more calls, API
 //     keys or tokens do not get a team more turns.
-//  3. While other callers make short calls, a team with more scans than there are turns rests nine
+//  3. While other teams make short calls, a team with more scans than there are turns rests nine
 //     tenths of the time. Rule 1 alone does not protect short calls from the garbage collection
 //     that scans cause, or on a machine that the node shares.
 //
@@ -64,7 +64,7 @@ type Budget struct {
 	given    uint64        // number of turns so far
 	waited   time.Duration // sum of all waits that have ended
 	timer    *time.Timer   // calls dispatch when a rest or a turn ends
-	short    [2]shortCall  // the last one, and the last one of another caller
+	short    [2]shortCall  // the last one, and the last one of another party
 }
 
 // owner is a caller of a team, or with caller "" the whole team.
@@ -81,8 +81,17 @@ type account struct {
 }
 
 type shortCall struct {
-	caller string
-	at     time.Time
+	by owner // see party
+	at time.Time
+}
+
+// party returns whose short calls do not make a caller's scans rest: those of its team. The callers
+// of the zero Team need not belong together, so each is its own party.
+func party(team Team, caller string) owner {
+	if team == (Team{}) {
+		return owner{caller: caller}
+	}
+	return owner{team: team}
 }
 
 // NewBudget returns the budget of a node with this many processors.
@@ -98,14 +107,14 @@ func (b *Budget) Waits() (waiting int, total time.Duration) {
 }
 
 // NoteShortCall records that a caller has made a call that is no scan.
-func (b *Budget) NoteShortCall(caller string) {
-	now := time.Now()
+func (b *Budget) NoteShortCall(team Team, caller string) {
+	call := shortCall{party(team, caller), time.Now()}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.short[0].caller != caller {
+	if b.short[0].by != call.by {
 		b.short[1] = b.short[0]
 	}
-	b.short[0] = shortCall{caller, now}
+	b.short[0] = call
 }
 
 // The methods below need b.mu.
@@ -149,7 +158,7 @@ func (b *Budget) endTurn(c *Call, now time.Time) {
 		return
 	}
 	b.running = slices.Delete(b.running, i, i+1)
-	if slices.ContainsFunc(b.short[:], func(s shortCall) bool { return s.caller != c.caller && now.Sub(s.at) < quietAfter }) {
+	if slices.ContainsFunc(b.short[:], func(s shortCall) bool { return s.by != party(c.team, c.caller) && now.Sub(s.at) < quietAfter }) {
 		used := now.Sub(c.turnBegan)
 		debt := max(0, c.ofTeam.paidAt.Sub(now)) + used*debtFactor/time.Duration(b.turns)
 		c.ofTeam.paidAt = now.Add(min(debt, maxDebt))
@@ -183,12 +192,13 @@ func (b *Budget) dispatch(now time.Time) {
 			b.dispatchAfter(rest)
 			return
 		}
-		if !c.hasBegun {
+		if c.needsPlace() {
+			c.hasBegun = true
 			c.ofTeam.begun++
 			c.ofCaller.begun++
 		}
 		b.given++
-		c.hasBegun, c.turnBegan, c.ofTeam.lastTurn, c.ofCaller.lastTurn = true, now, b.given, b.given
+		c.turnBegan, c.ofTeam.lastTurn, c.ofCaller.lastTurn = now, b.given, b.given
 		b.running = append(b.running, c)
 		b.endWait(c, now)
 	}
@@ -199,7 +209,7 @@ func (b *Budget) dispatch(now time.Time) {
 func (b *Budget) next(now time.Time) (next *Call, shortestRest time.Duration) {
 	shortestRest = maxDebt
 	for _, c := range b.waiting {
-		if !c.hasBegun && (c.ofCaller.begun >= b.maxBegun || c.ofTeam.begun >= 2*b.maxBegun) {
+		if c.needsPlace() && (c.ofCaller.begun >= b.maxBegun || c.ofTeam.begun >= 2*b.maxBegun) {
 			continue
 		}
 		if rest := b.restOf(c, now); rest > 0 {

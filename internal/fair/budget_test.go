@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -77,10 +78,10 @@ func (n *node) flood(team string, apiKeys, records int) *atomic.Int64 {
 	return read
 }
 
-func (n *node) keepWrapping(caller string) {
+func (n *node) keepWrapping(team string) {
 	n.group.Go(func() {
 		for ; n.ctx.Err() == nil; time.Sleep(quietAfter / 2) {
-			n.NoteShortCall(caller)
+			n.NoteShortCall(Team{KeyRing: team}, "wrapper")
 		}
 	})
 }
@@ -122,11 +123,30 @@ func TestAListIsNotStuckBehindOthers(t *testing.T) {
 func TestABusyTeamRestsWhileOthersCall(t *testing.T) {
 	onNode(t, 2, func(t *testing.T, n *node) {
 		read := n.flood("a", 1, 5)
-		n.keepWrapping("a0")
+		n.keepWrapping("a")
 		require.InDelta(t, 1000, perSecond(read), 10, "its own calls do not count")
 		n.keepWrapping("b")
 		require.InDelta(t, 100, perSecond(read), 5)
 		require.LessOrEqual(t, n.list("c", "c", 100), 115, "a third team does not rest")
+	})
+}
+
+func TestAPIKeysOfTheInstanceRestForEachOther(t *testing.T) {
+	onNode(t, 2, func(t *testing.T, n *node) {
+		n.keepWrapping("")
+		require.InDelta(t, 100, perSecond(n.flood("", 1, 5)), 5)
+	})
+}
+
+func TestAnAnswerGoesOnWhileLongScansHaveBegun(t *testing.T) {
+	onNode(t, 2, func(t *testing.T, n *node) {
+		require.NoError(t, n.run("a", "a0", func(ctx context.Context) {
+			_, _ = Writer(ctx, httptest.NewRecorder()).Write(nil)
+			perSecond(n.flood("a", 1, 1000))
+			began := time.Now()
+			require.NoError(t, Yield(ctx))
+			require.LessOrEqual(t, time.Since(began), 5*turnLength)
+		}))
 	})
 }
 

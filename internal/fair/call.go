@@ -20,10 +20,14 @@ type Call struct {
 	started          time.Time
 	ofTeam, ofCaller *account      // nil while the scan is not counted
 	hasBegun         bool          // it counts in account.begun
+	isAnswering      bool          // it has written a part of its answer, and holds little memory
 	turnBegan        time.Time     // zero without a turn
 	waitBegan        time.Time     // of its last wait
 	woken            chan struct{} // closed at the end of its wait; nil unless it waits
 }
+
+// needsPlace reports whether Budget.maxBegun applies to the next turn.
+func (c *Call) needsPlace() bool { return !c.hasBegun && !c.isAnswering }
 
 type callKey struct{}
 
@@ -53,7 +57,7 @@ func (c *Call) Start(ctx context.Context, b *Budget, caller string) error {
 	c.End()
 	b.mu.Lock()
 	c.budget.Store(b)
-	c.caller, c.started = caller, time.Now()
+	c.caller, c.started, c.isAnswering = caller, time.Now(), false
 	b.enter(c, c.started)
 	isFull := c.ofCaller.scans > maxCallerScans || c.ofTeam.scans > 2*maxCallerScans
 	b.mu.Unlock()
@@ -142,7 +146,10 @@ type writer struct {
 }
 
 func (w writer) Write(data []byte) (int, error) {
-	w.call.ifScan(func(b *Budget, now time.Time) { b.leave(w.call, now) })
+	w.call.ifScan(func(b *Budget, now time.Time) {
+		w.call.isAnswering = true
+		b.leave(w.call, now)
+	})
 	return w.ResponseWriter.Write(data)
 }
 

@@ -172,8 +172,8 @@ func cost(r *http.Request, action kms.Action, in any) int64 {
 		fewItems = 1 // an item of 13 bytes can take 10 ms
 	}
 	b, isBatch := in.(interface{ batchSize() int })
-	isAboutKey := strings.HasPrefix(r.URL.Path, transitPrefix+"keys") ||
-		slices.Contains([]kms.Action{kms.ActionExport, kms.ActionImport, kms.ActionGetImportToken}, action)
+	isAboutKey := strings.HasPrefix(r.URL.Path, transitPrefix+"keys") && action != kms.ActionList ||
+		slices.Contains([]kms.Action{kms.ActionVersions, kms.ActionExport, kms.ActionImport, kms.ActionGetImportToken}, action)
 	if isAboutKey || action == kms.ActionRenewToken || isBatch && b.batchSize() > fewItems {
 		return 1
 	}

@@ -39,13 +39,14 @@ func (c *call) managesInstance() bool {
 func sponsorOf(k fsm.APIKeyRecord) fsm.ID { return cmp.Or(k.Sponsor, k.ID) }
 
 // teamOf returns whose share of a node's processors an API key uses: that of the first key ring,
-// vault or PKCS #11 token that its roles name. Every role that a team can give names its key ring.
+// vault, PKCS #11 token or key that its roles name. Every role that a team can give names its key
+// ring.
 func teamOf(k fsm.APIKeyRecord) fair.Team {
 	for _, g := range k.Grants {
 		if g.KeyRing != "" {
 			return fair.Team{KeyRing: g.KeyRing}
 		}
-		if id := cmp.Or(g.Vault, g.Token); id != (fsm.ID{}) {
+		if id := cmp.Or(g.Vault, g.Token, g.Key); id != (fsm.ID{}) {
 			return fair.Team{Other: string(id[:])}
 		}
 	}

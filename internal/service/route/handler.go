@@ -122,10 +122,12 @@ func (s *State) admit(r *http.Request, caller kms.Caller, action kms.Action, rul
 }
 
 func (s *State) cost(r *http.Request, action kms.Action, in any) overload.Cost {
-	if isScan := call.IsScan(action); isScan || s.Protocol.Cost == nil {
-		return overload.Cost{Scan: isScan}
+	var cost overload.Cost
+	if s.Protocol.Cost != nil {
+		cost = overload.Cost{Heavy: s.Protocol.Cost(r, action, in)}
 	}
-	return overload.Cost{Heavy: s.Protocol.Cost(r, action, in)}
+	cost.Scan = cost.Heavy == 0 && call.IsScan(action)
+	return cost
 }
 
 // WriteJSON answers with a status, and with body as JSON.

@@ -48,8 +48,8 @@ type Protocol struct {
 	// ExplainBody returns the error for a body that strictjson could not decode into the value that
 	// into points to. If it returns nil, ExplainJSON does that.
 	ExplainBody func(err error, into any) error
-	// Cost returns overload.Cost.Heavy of a request that is no scan (see call.IsScan). in points to
-	// the decoded body.
+	// Cost returns overload.Cost.Heavy of a request. in points to the decoded body. Only a request
+	// for which it returns 0 can be a scan (see call.IsScan).
 	Cost func(r *http.Request, action kms.Action, in any) int64
 }
 
