@@ -47,7 +47,7 @@ type growthPart struct {
 var growthParts = []growthPart{
 	{"fairness", "99th percentile of wrap, quiet and while 16 callers of another team list and search", (*growth).measureFairness},
 	{"lists", "processor time of all nodes for a call, in the small and in the large cluster", (*growth).measureLists},
-	{"all-keys", "processor time of all nodes and the client, in the small and in the large cluster", (*growth).measureAllKeys},
+	{"all-keys", "processor time of all nodes and the client, small and large. The commands change one key in 1,000", (*growth).measureAllKeys},
 	{"limits", "processor time of all nodes for a call, in an empty cluster and at the limits", (*growth).measureLimits},
 	{"huge", "processor time of all nodes for each command and page, measured once", (*growth).measureHuge},
 }

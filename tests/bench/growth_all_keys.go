@@ -76,6 +76,10 @@ func (s *subject) countExposed() probe {
 	return probe{"cluster exposed", s.manager.commandWithCode("cluster exposed --output json", 1, some, fmt.Sprintf(`"count": %d\b`, s.allKeys()))}
 }
 
+func (s *subject) listExposed() probe {
+	return probe{"cluster exposed --ids", s.manager.command("cluster exposed --kind key --ids", s.allKeys(), "^[0-9a-f]{8}-")}
+}
+
 // jobs returns the commands of a turn, in their order. Each turn adds a version to the generated
 // keys.
 func (s *subject) jobs(turn int) []job {
@@ -87,7 +91,7 @@ func (s *subject) jobs(turn int) []job {
 	}
 	return []job{
 		{s.countExposed(), nil},
-		{probe{"cluster exposed --ids", s.manager.command("cluster exposed --kind key --ids", s.allKeys(), "^[0-9a-f]{8}-")}, nil},
+		{s.listExposed(), nil},
 		{probe{"kms key rotate --all", s.manager.command("kms key rotate --all", some, ".")}, eachGenerated(func(ctx context.Context, id string) error {
 			_, total, err := k.Versions(ctx, id, 1, 0)
 			return checkCount("versions of key "+id, total, newest, err)

@@ -17,6 +17,7 @@ import (
 	"tumbler/api/grep11/wire"
 	"tumbler/cli/devcluster"
 	ck "tumbler/cryptoki"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/fixtures/manykeys"
 )
@@ -153,7 +154,21 @@ func (s *subject) fillAdapter(ctx context.Context) error {
 	if err := errors.Join(err, errorOf(k.AddKMIPCertificate(ctx, "bench", "bench", s.kmipClient.PEM))); err != nil {
 		return err
 	}
-	return inParallel(ctx, s.records, func(ctx context.Context, i int) error { return errorOf(k.CreateKMIPKey(ctx, "bench", recordName(i))) })
+	u, err := s.signIn(ctx, s.cluster.APIKey, 0)
+	if err != nil {
+		return err
+	}
+	return inParallel(ctx, callers, func(ctx context.Context, caller int) error {
+		conn, err := u.dialKMIP()
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		for i := caller; i < s.records && err == nil; i += callers {
+			err = errors.Join(errorOf(conn.Do(kmip.Create, kmipclient.NewAESKey(kmipclient.Name(recordName(i)))...)), ctx.Err())
+		}
+		return err
+	})
 }
 
 func (s *subject) fillToken(ctx context.Context) error {
@@ -166,7 +181,10 @@ func (s *subject) fillToken(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	slots := make(chan struct{}, 4) // a node runs so many of these calls for one API key
 	return inParallel(ctx, s.records, func(ctx context.Context, i int) error {
+		slots <- struct{}{}
+		defer func() { <-slots }()
 		id := uuid.New()
 		attributes := ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_TOKEN: ck.Bool(true), ck.CKA_PRIVATE: ck.Bool(false), ck.CKA_LABEL: []byte(recordName(i))}
 		return errorOf(u.callToken(ctx, "CreateObjects", &wire.ObjectsRequest{

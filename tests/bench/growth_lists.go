@@ -123,7 +123,7 @@ func (g *growth) measureHuge(ctx context.Context) error {
 		}
 	}
 	return steps(ctx, s.settle, once(s.lists), once(s.pages), once(s.listingCommands),
-		s.breakIn, once(func() []probe { return []probe{s.countExposed()} }))
+		s.breakIn, once(func() []probe { return []probe{s.countExposed(), s.listExposed()} }))
 }
 
 // pages returns every web page, but those about one rotation and the stream of events.

@@ -138,10 +138,14 @@ func (u *user) commandWithCode(line string, exitCode, want int, pattern string) 
 	}
 }
 
+func (u *user) dialKMIP() (*kmipclient.Conn, error) {
+	return kmipclient.Dial(u.node.KMIPAddress(), u.browser.TLSClientConfig.RootCAs, u.of.kmipClient)
+}
+
 func (u *user) locate(want int, payload ...ttlv.Item) func(context.Context) error {
 	return func(ctx context.Context) (err error) {
 		if u.kmip == nil {
-			if u.kmip, err = kmipclient.Dial(u.node.KMIPAddress(), u.browser.TLSClientConfig.RootCAs, u.of.kmipClient); err != nil {
+			if u.kmip, err = u.dialKMIP(); err != nil {
 				return err
 			}
 		}
