@@ -122,3 +122,24 @@ func TestAPIKeysAreMadeByManagers(t *testing.T) {
 		t.Errorf("the audit log does not say what the API key allows: %+v", last)
 	}
 }
+
+func TestAPIKeysComeInPages(t *testing.T) {
+	s := newTestServer(t)
+	for range 1001 {
+		key := fsm.APIKeyRecord{ID: kms.NewID(), Name: "job", Hash: [32]byte{1}, Grants: []fsm.Grant{{Role: "Reader"}}}
+		s.cluster.MustPropose(&fsm.CreateAPIKey{APIKey: key})
+	}
+	if all, err := s.tumblerClient(s.listener, s.cluster.APIKey).APIKeys(t.Context()); err != nil || len(all.APIKeys) != 1002 {
+		t.Errorf("the client lists %d API keys: %v", len(all.APIKeys), err)
+	}
+	for query, want := range map[string][3]int{ // the status, and the numbers of API keys and of cursors
+		"find=job": {200, 1001}, "cursor=start": {200, 1000, 1}, "cursor=start&limit=2": {200, 2, 1}, "managers=true": {200, 2},
+		"limit=2": {400}, "cursor=wrong": {400}, "find=": {400},
+	} {
+		answer := s.sendAs(kms.RoleManager, "GET", "/api/v2/apikeys?"+query, "")
+		text := string(answer.body)
+		if got := [3]int{answer.status, strings.Count(text, `"grants"`), strings.Count(text, `"nextCursor"`)}; got != want {
+			t.Errorf("%s: got %v, want %v", query, got, want)
+		}
+	}
+}

@@ -371,3 +371,20 @@ func TestTheIntruderKeepsNoWayInThroughARule(t *testing.T) {
 		t.Error("the lockout has not waited for the last issuer")
 	}
 }
+
+func TestManyStolenAPIKeysAreListed(t *testing.T) {
+	f := newFixture(t)
+	for range 99 {
+		f.NewAPIKey(fsm.Grant{Role: "Reader"})
+	}
+	f.rotate(order.AfterBreakIn)
+	for _, g := range f.list("", "").Groups {
+		if g.Kind == "api-key" && g.Count != 100 {
+			t.Errorf("the summary counts %d API keys, not 100", g.Count)
+		}
+	}
+	all := f.list("api-key", "").Groups[0].Items
+	if rest := f.list("api-key", all[89].ID).Groups[0].Items; len(rest) != 10 || rest[0] != all[90] {
+		t.Errorf("after 90 of %d API keys follow %v", len(all), rest)
+	}
+}
