@@ -159,10 +159,16 @@ func (i *AccessItem) entries() (entries []accessEntry, counted []string) {
 	return entries, counted
 }
 
+// isLostRecord reports whether a record is missing or damaged. That must not stop the node: a
+// deletion cures it.
+func isLostRecord(err error) bool {
+	return errors.Is(err, ErrNotFound) || errors.Is(err, ErrUndecodable)
+}
+
 // apiKeyOrID returns an API key. If damage has cost its record, the result has only the id.
 func apiKeyOrID(from reader, id ID) (k APIKeyRecord, err error) {
-	if err = getRecord(from, dbKey(prefixAPIKey, id[:]), &k); errors.Is(err, ErrNotFound) {
-		err = nil
+	if err = getRecord(from, dbKey(prefixAPIKey, id[:]), &k); isLostRecord(err) {
+		k, err = APIKeyRecord{}, nil
 	}
 	k.ID = id
 	return k, err
@@ -194,7 +200,7 @@ func (t *tx) indexAccessRecord(key, value []byte) error {
 	i, err := decodeAccess(t.from, key, value)
 	if err == nil {
 		t.changeAccessEntries(i, +1)
-	} else if !errors.Is(err, ErrNotFound) {
+	} else if !isLostRecord(err) {
 		return err
 	}
 	return nil
@@ -232,7 +238,7 @@ func (t *tx) removeAccess(index indexID, key []byte) {
 	switch i, err := readAccess(t.from, key); {
 	case err == nil:
 		t.changeAccessEntries(i, -1)
-	case !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrUndecodable): // a deletion must cure a damaged record
+	case !isLostRecord(err):
 		t.err = errors.Join(t.err, err)
 	}
 }

@@ -7,7 +7,10 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 // randomAccessCommand returns a command for a few ids and names. The state rejects many of them.
@@ -117,7 +120,7 @@ func TestAccessIsTheSameWithAndWithoutTheIndex(t *testing.T) {
 	want, reference := map[string][]byte{}, must(plain.store.View())
 	defer reference.Close()
 	for _, kind := range accessKinds {
-		maps.Copy(want, reference.accessReader(kind).computed)
+		maps.Copy(want, reference.accessReader(kind, AccessScope{All: true}).computed)
 	}
 	require.True(t, indexed.store.control.hasIndex(indexOfSessions))
 	require.Equal(t, want, stored(indexed))
@@ -141,7 +144,7 @@ func TestATeamFindsNoAPIKeyOfAnother(t *testing.T) {
 	own, other := apiKeyIn("shop", 1), apiKeyIn("bank", 2)
 	s, forged := newIndexedAccessStore(t, own, other, apiKeyIn("", 3)), AccessItem{APIKey: other}
 	_, record := forged.storeKey()
-	require.NoError(t, s.store.db.Set(accessEntry{AccessAPIKeys.list(groupTeam, "shop,"), forged.position()}.key(), record, nil))
+	require.NoError(t, s.store.db.Set(accessEntry{AccessAPIKeys.list(groupTeam, "shop,"), forged.position()}.key(), record, pebble.NoSync))
 	v, shop := must(s.store.View()), AccessScope{KeyRings: []string{"shop"}}
 	defer v.Close()
 	for word, want := range map[string]int{"": 1, "job": 1, "jo": 0, own.ID.String(): 1, "AB000100...": 1, "ab00010": 0, other.ID.String(): 0} {
@@ -150,7 +153,18 @@ func TestATeamFindsNoAPIKeyOfAnother(t *testing.T) {
 	require.Empty(t, must(v.AccessPage(shop, AccessQuery{Kind: AccessAPIKeys, Managers: true})).Items)
 }
 
+func TestADamagedAPIKeyCanBeDeletedWithItsRules(t *testing.T) {
+	k := apiKeyIn("shop", 1)
+	s, issuer := newIndexedAccessStore(t, k), SignInRecord{Name: "ca", Serial: ID{1}, Issuer: new(Issuer)}
+	s.expect(nil, &PutSignIn{Record: issuer})
+	require.NoError(t, s.store.db.Set(dbKey(prefixAPIKey, k.ID[:]), []byte{0xff}, pebble.NoSync))
+	s.expect(nil, &PutSignIn{Record: SignInRecord{Name: "rule", Serial: ID{1}, Rule: &SignInRule{Issuer: "ca", APIKey: k.ID}}})
+	s.expect(nil, &DeleteAPIKey{ID: k.ID})
+	s.expect(nil, &DeleteSignIn{ID: issuer.ID(), Serial: ID{1}})
+}
+
 func TestALongListOfAPIKeysNeedsACursor(t *testing.T) {
+	level.CI(t)
 	s := newIndexedAccessStore(t)
 	for n := range maxAccessReads + 1 {
 		s.expect(nil, &CreateAPIKey{APIKey: apiKeyIn("shop", n)})

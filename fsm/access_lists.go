@@ -32,6 +32,12 @@ type AccessScope struct {
 	Now      Time     // a list leaves out the sessions and the Managers that have ended by then
 }
 
+// hasTeam reports whether KeyRings has all key rings of a result of teamOf.
+func (s AccessScope) hasTeam(team string) bool {
+	isForeign := func(ring string) bool { return !slices.Contains(s.KeyRings, ring) }
+	return !slices.ContainsFunc(strings.Split(strings.TrimSuffix(team, ","), ","), isForeign)
+}
+
 // AccessQuery asks for API keys, rules or issuers by name, or for the newest sessions.
 type AccessQuery struct {
 	Kind AccessKind
@@ -100,28 +106,46 @@ type accessReader struct {
 	err      error
 }
 
-func (v *View) accessReader(kind AccessKind) *accessReader {
+func (v *View) accessReader(kind AccessKind, s AccessScope) *accessReader {
 	r := &accessReader{from: v.snap.get(), kind: kind}
 	if v.HasAccessIndex() {
 		return r
 	}
 	r.computed = map[string][]byte{}
-	for _, prefix := range map[AccessKind][][]byte{ // the counters of API keys name the teams
-		AccessAPIKeys: {{prefixAPIKey}}, AccessRules: {{prefixAPIKey}, {prefixSignIn, ruleMark}},
-		AccessIssuers: {{prefixSignIn, issuerMark}}, AccessSessions: {{prefixAPIKey}, {prefixKnownToken}},
-	}[kind] {
-		r.eachItem(prefix, func(key []byte, i AccessItem) {
-			entries, counted := i.entries()
-			for _, e := range entries {
-				r.computed[string(e.key())] = key
+	if kind == AccessIssuers {
+		r.eachItem([]byte{prefixSignIn, issuerMark}, r.compute)
+		return r
+	}
+	if kind == AccessRules {
+		r.eachItem([]byte{prefixSignIn, ruleMark}, r.compute)
+	}
+	var visible []APIKeyRecord
+	r.eachItem(dbKey(prefixAPIKey), func(key []byte, i AccessItem) { // their counters name the teams
+		if r.compute(key, i); kind == AccessSessions && (s.All || i.APIKey.ID == s.APIKey || s.hasTeam(teamOf(&i.APIKey))) {
+			visible = append(visible, i.APIKey)
+		}
+	})
+	for _, k := range visible {
+		tokens, err := v.KnownTokens(k.ID)
+		r.err = cmp.Or(r.err, err)
+		for _, token := range tokens {
+			if token.Expires > s.Now {
+				r.compute(knownTokenKey(k.ID, token.ID), AccessItem{APIKey: k, Session: token})
 			}
-			for _, list := range counted {
-				counter := string(accessCountKey(list))
-				r.computed[counter] = binary.AppendUvarint(nil, uint64(countIn(r.computed[counter])+1))
-			}
-		})
+		}
 	}
 	return r
+}
+
+func (r *accessReader) compute(key []byte, i AccessItem) {
+	entries, counted := i.entries()
+	for _, e := range entries {
+		r.computed[string(e.key())] = key
+	}
+	for _, list := range counted {
+		counter := string(accessCountKey(list))
+		r.computed[counter] = binary.AppendUvarint(nil, uint64(countIn(r.computed[counter])+1))
+	}
 }
 
 // eachItem visits the records whose keys have a prefix, without the index.
@@ -179,12 +203,11 @@ func (r *accessReader) lists(s AccessScope) (lists []string) {
 	if s.All || r.kind == AccessIssuers {
 		return []string{r.kind.list(groupAll, "")}
 	}
-	isForeign := func(ring string) bool { return !slices.Contains(s.KeyRings, ring) }
 	teams := dbKey(prefixAccessCount, []byte{byte(AccessAPIKeys), byte(groupTeam)})
 	for _, ring := range slices.Compact(slices.Sorted(slices.Values(s.KeyRings))) {
 		first := slices.Concat(teams, []byte(ring+","))
 		r.scan(first, prefixEnd(first), func(key, _ []byte) bool {
-			if team := string(key[len(teams) : len(key)-1]); !slices.ContainsFunc(strings.Split(strings.TrimSuffix(team, ","), ","), isForeign) {
+			if team := string(key[len(teams) : len(key)-1]); s.hasTeam(team) {
 				lists = append(lists, r.kind.list(groupTeam, team))
 			}
 			return true
@@ -253,7 +276,7 @@ func (v *View) AccessPage(s AccessScope, q AccessQuery) (page AccessPage, _ erro
 	if err != nil {
 		return page, err
 	}
-	r, reads := v.accessReader(q.Kind), limit
+	r, reads := v.accessReader(q.Kind, s), limit
 	lists := r.lists(s)
 	if q.Kind != AccessSessions {
 		page.Total = r.count(lists...)
@@ -316,7 +339,7 @@ type AccessCounts struct {
 
 // AccessCounts returns the counts of one kind.
 func (v *View) AccessCounts(kind AccessKind, s AccessScope, sponsor ID) (AccessCounts, error) {
-	r := v.accessReader(kind)
+	r := v.accessReader(kind, s)
 	n := AccessCounts{r.count(kind.list(groupAll, "")), r.count(r.lists(s)...), r.count(kind.list(groupSponsor, string(sponsor[:])))}
 	return n, r.err
 }
