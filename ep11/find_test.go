@@ -72,7 +72,9 @@ func TestASearchByLabelOrIDReadsNoOtherObject(t *testing.T) {
 	f := newFixture(t)
 	f.store(f.heldKey(), ck.Template{ck.CKA_LABEL: []byte("a"), ck.CKA_ID: []byte{1}, ck.CKA_PRIVATE: ck.Bool(false)})
 	other := f.store(f.heldKey(), ck.Template{ck.CKA_LABEL: []byte("b"), ck.CKA_PRIVATE: ck.Bool(true)})
-	f.node.EditStore(func(db *pebble.DB) error { return db.Set(append([]byte{'v'}, other[:]...), []byte{0xff}, nil) })
+	f.node.EditStore(func(db *pebble.DB) error {
+		return db.Set(append([]byte{'v'}, other[:]...), []byte{0xff}, pebble.NoSync)
+	})
 	if _, err := f.find(nil); err == nil {
 		t.Fatal("the damage has no effect")
 	}

@@ -3,6 +3,7 @@ package ep11
 import (
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -238,11 +239,11 @@ func (c *call) destroyAll(t *token) error {
 func (s *Service) DeleteToken(ctx context.Context, caller kms.Caller, idOrLabel string, force bool) error {
 	hasBegun := false
 	err := s.inToken(ctx, caller, kms.ActionDeleteToken, idOrLabel, func(c *call, t *token) error {
-		ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
-		if err == nil && len(ids) > 0 && !force {
-			return ErrTokenNotEmpty.WithDetail("the PKCS #11 token %q is not empty (objects: %d)", t.Name, len(ids))
+		count, err := c.View().CountRecords(objectList(t.ID), math.MaxInt)
+		if err == nil && count > 0 && !force {
+			return ErrTokenNotEmpty.WithDetail("the PKCS #11 token %q is not empty (objects: %d)", t.Name, count)
 		}
-		if err == nil && len(ids) > 0 {
+		if err == nil && count > 0 {
 			hasBegun = true
 			err = c.destroyAll(t)
 		}

@@ -27,6 +27,9 @@ const (
 )
 
 // Key is a managed key. Its name is its label.
+//
+// The state derives its lists from the stored fields, see recordlist.OfManagedKey. If the meaning
+// of StateOf or of a Copy's flags changes, the filters need new lists.
 type Key struct {
 	Entry
 	Template        fsm.ID    `cbor:"10,keyasint"`

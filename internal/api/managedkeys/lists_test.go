@@ -39,7 +39,7 @@ func (f *fixture) listKeys(query string) (page listing.Page[managedVersion], _ e
 func randomRequest[T any](f *fixture, columns []column[T]) route.Request {
 	v, key, at := pick(f, f.vaults...), pick(f, f.keys...), string(toV4Time(f.moment()))
 	query := fmt.Sprint("limit=", pick(f, 2, 7, 100), "&offset=", pick(f, 0, f.IntN(8), f.IntN(50)))
-	for range pick(f, 0, 1, 1, 1, 2, 3) {
+	for range pick(f, 0, 1, 1, 2, 2, 3) {
 		query += "&" + pick(f,
 			"state="+pick(f, "active", "destroyed,deactivated,destroyed", "compromised"), "label="+pick(f, key.Name, "k1", ""),
 			"id_prefix="+pick(f, key.ID.String()[:f.IntN(37)], "f", "4A", "x"), "name="+pick(f, "s", "system", ""),
@@ -161,6 +161,17 @@ func TestAPageCostsTheSameWithTenTimesTheKeys(t *testing.T) {
 	require.Len(t, must(view.VaultRecords(fsm.KindManagedKey, first.Vault)), count)
 }
 
+func TestTwoIndexedFiltersReadOnlyThePage(t *testing.T) {
+	f := newFixture(t, 0, 1)
+	f.addKeys(60)
+	q := must(parseSelection(f.request("state=active,destroyed&keystore_sync_flag=ok&limit=3&offset=5").Query, keyColumns))
+	want := selectFrom(mapSlice(must(f.orchestrator.Keys(t.Context(), f.caller)), versionInUse), q)
+	reads, matches := 0, q.Filters[0].Matches
+	q.Filters[0].Matches = func(k managedVersion) bool { reads++; return matches(k) }
+	require.Equal(t, want, must(f.keyPage(t.Context(), f.caller, q)))
+	require.Equal(t, 3, reads)
+}
+
 func TestACursorOutlivesTheKeysBeforeIt(t *testing.T) {
 	f := newFixture(t, 0, 1)
 	f.addKeys(10)
@@ -187,7 +198,7 @@ func TestListsShowNothingOfAnotherVault(t *testing.T) {
 	f.cluster.Nodes[0].EditStore(func(db *pebble.DB) (err error) {
 		for _, k := range f.keys {
 			if k.Vault != own {
-				err = cmp.Or(err, db.Set(slices.Concat([]byte{'l', byte(k.Kind)}, own[:], []byte("a"+k.ID.String())), k.ID[:], nil))
+				err = cmp.Or(err, db.Set(slices.Concat([]byte{'l', byte(k.Kind)}, own[:], []byte("a"+k.ID.String())), k.ID[:], pebble.NoSync))
 			}
 		}
 		return err

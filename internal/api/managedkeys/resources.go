@@ -76,7 +76,9 @@ func (s *server) listResourcesOfKey(ctx context.Context, r route.Request, q list
 	if err != nil {
 		return resourcePage{}, err
 	}
-	return s.resourcesAtOffset(ctx, r.Caller, fsm.ID{}, q, key)
+	return s.resourcesAtOffset(ctx, r.Caller, fsm.ID{}, q, func(string) (listing.Page[managedVersion], error) {
+		return listing.Page[managedVersion]{Rows: []managedVersion{versionInUse(key)}}, nil
+	})
 }
 
 type resourcePage = listing.Page[orchestrator.Resource]
@@ -89,28 +91,40 @@ func (s *server) listResourcesInKeystore(ctx context.Context, r route.Request, q
 	case q.Cursor != "":
 		return s.resourcesAtCursor(ctx, r.Caller, store, q)
 	}
-	keys, err := s.keysIn(ctx, r.Caller, store, listing.Query[managedVersion]{Limit: listing.MaxReads + 1})
-	if err != nil {
-		return resourcePage{}, err
-	}
-	return s.resourcesAtOffset(ctx, r.Caller, store.ID, q, mapSlice(keys.Rows, func(k managedVersion) *orchestrator.Key { return k.Key })...)
+	return s.resourcesAtOffset(ctx, r.Caller, store.ID, q, func(cursor string) (listing.Page[managedVersion], error) {
+		return s.keysIn(ctx, r.Caller, store, listing.Query[managedVersion]{Limit: v4MaxLimit, Cursor: cursor})
+	})
 }
 
-// resourcesAtOffset answers a query without a cursor. Only a sort reads all resources.
+// resourcesAtOffset answers a query without a cursor. Only a sort reads all resources. The
+// total needs all keys, which keysAt returns in pages.
 func (s *server) resourcesAtOffset(
-	ctx context.Context, caller kms.Caller, keystore fsm.ID, q listing.Query[orchestrator.Resource], keys ...*orchestrator.Key,
+	ctx context.Context, caller kms.Caller, keystore fsm.ID, q listing.Query[orchestrator.Resource], keysAt func(cursor string) (listing.Page[managedVersion], error),
 ) (resourcePage, error) {
 	o := kms.RegistrationOptions{Limit: q.Limit, Offset: q.Offset}
 	if q.Compare != nil {
 		o = kms.RegistrationOptions{Limit: listing.MaxReads}
 	}
-	switch found, err := s.orchestrator.ResourcePage(ctx, caller, keystore, o, keys...); {
-	case err != nil || q.Compare == nil:
-		return resourcePage{Rows: found.Resources, Total: found.Total, HasTotal: true}, err
+	found := resourcePage{HasTotal: true}
+	for cursor := listing.Start; cursor != ""; {
+		keys, err := keysAt(cursor)
+		if err != nil {
+			return found, err
+		}
+		rest := kms.RegistrationOptions{Limit: o.Limit - len(found.Rows), Offset: max(0, o.Offset-found.Total)}
+		part, err := s.orchestrator.ResourcePage(ctx, caller, keystore, rest, mapSlice(keys.Rows, func(k managedVersion) *orchestrator.Key { return k.Key })...)
+		if err != nil {
+			return found, err
+		}
+		found.Rows, found.Total, cursor = append(found.Rows, part.Resources...), found.Total+part.Total, keys.Next
+	}
+	switch {
+	case q.Compare == nil:
+		return found, nil
 	case found.Total > listing.MaxReads:
 		return resourcePage{}, kms.ErrBadQuery.WithDetail("sort: leave it out, since the list has more than %d resources", listing.MaxReads)
 	default:
-		return selectFrom(found.Resources, q), nil
+		return selectFrom(found.Rows, q), nil
 	}
 }
 

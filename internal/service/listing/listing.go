@@ -64,6 +64,10 @@ type Subset struct {
 	From, Until string
 }
 
+func (s *Subset) list(parent fsm.ID, kind uint8, value recordlist.Value) recordlist.List {
+	return recordlist.List{Parent: parent, Kind: kind, By: s.By, Value: value, From: s.From, Until: s.Until}
+}
+
 // Whole returns the Subset of a list that has no value.
 func Whole(by recordlist.By) *Subset { return Between(by, "", "") }
 
@@ -139,6 +143,7 @@ func (t Table[T]) Page(ctx context.Context, q Query[T]) (page Page[T], err error
 
 // candidates are lists that have all matching records, and perhaps others.
 type candidates struct {
+	subset  *Subset
 	sources []*source
 	order   recordlist.By
 	count   int  // math.MaxInt: too many to count
@@ -156,10 +161,15 @@ type search[T any] struct {
 	ordered *candidates // the fewest that are in the order of the query; nil: none are
 }
 
+func (s *search[T]) exists(by recordlist.By) bool { return s.State.HasRecordLists() || by.IsOld() }
+
+func (s *search[T]) hasLists(f Filter[T]) bool {
+	return f.Subset != nil && s.exists(f.Subset.By) && len(f.Subset.Values) <= MaxValues
+}
+
 // plan chooses the candidates.
 func (s *search[T]) plan() error {
-	exists := func(by recordlist.By) bool { return s.State.HasRecordLists() || by.IsOld() }
-	isOrdered := exists(s.Order.By) && (s.Order.IsSorted || s.Compare == nil)
+	isOrdered := s.exists(s.Order.By) && (s.Order.IsSorted || s.Compare == nil)
 	all := Whole(recordlist.Name)
 	if isOrdered {
 		all.By = s.Order.By
@@ -181,7 +191,7 @@ func (s *search[T]) plan() error {
 		return err
 	}
 	for _, f := range s.Filters {
-		if f.Subset != nil && exists(f.Subset.By) && len(f.Subset.Values) <= MaxValues {
+		if s.hasLists(f) {
 			if err := consider(f.Subset, len(s.Filters) == 1); err != nil {
 				return err
 			}
@@ -196,10 +206,10 @@ func (s *search[T]) plan() error {
 // candidatesIn returns the lists of a subset. To count those whose length the state does not keep,
 // it reads no more than about most entries.
 func (s *search[T]) candidatesIn(subset *Subset, most int) (*candidates, error) {
-	c := &candidates{order: subset.By.Order()}
+	c := &candidates{subset: subset, order: subset.By.Order()}
 	for _, parent := range s.Parents {
 		for _, value := range subset.Values {
-			list := recordlist.List{Parent: parent.ID, Kind: uint8(s.Kind), By: subset.By, Value: value, From: subset.From, Until: subset.Until}
+			list := subset.list(parent.ID, uint8(s.Kind), value)
 			count, err := s.State.CountRecords(list, max(0, most-c.count))
 			if err == nil {
 				err = fair.Yield(s.ctx)
@@ -208,7 +218,7 @@ func (s *search[T]) candidatesIn(subset *Subset, most int) (*candidates, error) 
 				return c, err
 			}
 			if count != 0 {
-				c.sources = append(c.sources, &source{list, parent.Rank, count})
+				c.sources = append(c.sources, &source{list: list, rank: parent.Rank, count: count})
 				c.count += min(count, math.MaxInt-c.count)
 			}
 		}

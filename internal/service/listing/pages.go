@@ -12,6 +12,9 @@ import (
 
 // withOffset answers a query without a cursor.
 func (s *search[T]) withOffset() (Page[T], error) {
+	if err := s.join(); err != nil {
+		return Page[T]{}, err
+	}
 	if s.ordered == nil || !s.fewest.isExact {
 		return s.readAndSort()
 	}

@@ -44,6 +44,8 @@ type source struct {
 	list  recordlist.List
 	rank  string // Parent.Rank
 	count int    // of its entries
+
+	within []*Subset // it has only those entries of the list that each of these has too
 }
 
 // entry is an entry of a source.
@@ -79,12 +81,18 @@ func (w *walk) next() (entry, error) {
 }
 
 func (w *walk) addHead(s *source, after point) error {
-	found, err := w.seek(s, after)
-	if err != nil || found.Position == "" {
-		return err
+	e := entry{point: after, source: s}
+	for isFound := false; !isFound; {
+		found, err := w.seek(s, e.point)
+		if err != nil || found.Position == "" {
+			return err
+		}
+		sorted, rest := w.order.split(found.Position)
+		e.point, e.id = point{sorted, s.rank, rest}, found.ID
+		if isFound, err = s.has(w.seeker, found.Position); err != nil {
+			return err
+		}
 	}
-	sorted, rest := w.order.split(found.Position)
-	e := entry{point{sorted, s.rank, rest}, found.ID, s}
 	at, _ := slices.BinarySearchFunc(w.heads, e, func(a, b entry) int { return w.order.compare(b.point, a.point) })
 	w.heads = slices.Insert(w.heads, at, e)
 	return nil
