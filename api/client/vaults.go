@@ -129,6 +129,8 @@ func (r Resources[T, F]) Page(ctx context.Context, filter url.Values, cursor str
 	page, next, err = r.pageAt(ctx, filter, cmp.Or(cursor, firstCursor))
 	if cursor == "" && HasReason(err, reasonBadQuery) {
 		page, err = r.list(ctx, r.name, filter)
+	} else if HasReason(err, reasonBadQuery) {
+		err = fmt.Errorf("%w. A node of an older release may have taken over: begin the list again, or finish the upgrade", err)
 	}
 	return page, next, err
 }

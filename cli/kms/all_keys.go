@@ -2,6 +2,7 @@ package kms
 
 import (
 	"context"
+	"net/url"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
@@ -60,7 +61,8 @@ func eachManagedKey(ctx context.Context, i *command.Invocation, kms *client.KMS,
 	cursor, progress, listed := "", i.NewProgress(), 0
 	return bulk.Resume(ctx, &cursor, func() error {
 		for {
-			page, next, err := kms.ManagedKeys().Page(ctx, nil, cursor)
+			// In the order of names, renaming a key or a vault meanwhile could hide keys.
+			page, next, err := kms.ManagedKeys().Page(ctx, url.Values{"sort": {"id"}}, cursor)
 			for n := 0; n < len(page) && err == nil; n++ {
 				err = visit(&page[n])
 			}

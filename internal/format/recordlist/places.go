@@ -14,9 +14,17 @@ type Place struct {
 	Time  string // comes before the name in the record's position
 }
 
+// bodyMode names the options that decide whether a body is malformed, so that the places do not
+// depend on the library's defaults. DecMode fails only for invalid options.
+var bodyMode, _ = cbor.DecOptions{
+	DupMapKey: cbor.DupMapKeyQuiet, IndefLength: cbor.IndefLengthForbidden, TagsMd: cbor.TagsForbidden,
+	UTF8: cbor.UTF8DecodeInvalid, ExtraReturnErrors: cbor.ExtraDecErrorNone,
+	MaxNestedLevels: 32, MaxArrayElements: 1 << 17, MaxMapPairs: 1 << 17,
+}.DecMode()
+
 // peek returns the fields of a body that T has. A malformed body has none.
 func peek[T any](body []byte) (fields T) {
-	if cbor.Unmarshal(body, &fields) != nil {
+	if bodyMode.Unmarshal(body, &fields) != nil {
 		return *new(T)
 	}
 	return fields
