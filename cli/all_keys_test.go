@@ -50,8 +50,8 @@ func newManyKeys(t *testing.T, count int) *manyKeys {
 	}
 	serve("GET", "v4/managed_keys", "managed", func(int) map[string]any { return map[string]any{"managed_keys": []any{}} })
 	serve("GET", "v2/keys", "list", func(first int) map[string]any {
-		end, metadata := first+count/4, map[string]any{"cursors": true}
-		if m.listed += count / 4; end < count {
+		end, metadata := first+min(count/4, 5025), map[string]any{"cursors": true}
+		if m.listed += end - first; end < count {
 			metadata["nextCursor"] = strconv.Itoa(end)
 		}
 		return map[string]any{"metadata": metadata, "resources": m.keys(first, end)}
@@ -150,7 +150,7 @@ func TestExposedAddsUpItsPages(t *testing.T) {
 		require.Equal(t, command.ExitDegraded, code, errs)
 		return out
 	}
-	require.Regexp(t, `(?s)20 records read.*pin: 1.*kind pin.\n\nkey: 8.*and 3 more.*9 things`, exposed())
+	require.Regexp(t, `(?s)^==> .*pin: 1.*kind pin.\n\nkey: 8.*and 3 more.*9 things`, exposed())
 	for _, old := range []bool{false, true} {
 		isOld.Store(old)
 		require.Equal(t, 8, strings.Count(exposed("--kind", "key"), "- a key"))

@@ -67,7 +67,7 @@ func (l *exposedList) clear() {
 
 func (l *exposedList) read(ctx context.Context, i *command.Invocation, kind string) error {
 	defer i.Busy("Reading the records")()
-	pages, progress := exposurePages{admin: i.Admin, kind: kind}, i.NewProgress()
+	pages := exposurePages{admin: i.Admin, kind: kind}
 	for records := uint64(0); ; {
 		page, err := pages.read(ctx)
 		switch {
@@ -89,10 +89,7 @@ func (l *exposedList) read(ctx context.Context, i *command.Invocation, kind stri
 			return nil
 		}
 		if records += page.Records; records > 0 {
-			text := command.Plural(records, "record") + " read"
-			if i.Busy(text); !l.onlyIDs { // programs read the IDs from standard output
-				progress.ShowState(text)
-			}
+			i.Busy(command.Plural(records, "record") + " read") // standard output is only for the list
 		}
 	}
 }

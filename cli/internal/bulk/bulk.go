@@ -168,6 +168,9 @@ func (r *Result) record(job Job, err error, leave func(LeftKey) error) error {
 // isAboutOneKey reports whether err is a refusal that says nothing about other keys.
 func isAboutOneKey(err error) bool {
 	e, ok := errors.AsType[*client.KMSError](err)
+	if client.HasReason(err, "KEY_RING_RATE_LIMIT_ERR") { // other key rings have their own rates
+		return true
+	}
 	general := []string{"MASTER_KEY_ROTATION_IN_PROGRESS", "REQ_TOO_EARLY_ERR", "API_KEY_NOT_FOUND_ERR"}
 	return ok && e.Status < http.StatusTooManyRequests && e.Status != http.StatusUnauthorized &&
 		!slices.ContainsFunc(general, func(code string) bool { return client.HasReason(err, code) })

@@ -21,12 +21,14 @@ const InMemory = 10_000
 
 // List is a list whose items after the first InMemory are in a temporary file. The file has no
 // name, so it disappears however the process ends. Only exported fields of T reach the file.
+// If no file can be created, as in a read-only container, its compressed content stays in memory.
 //
 // The zero value is an empty list. A List is not safe for concurrent use.
 type List[T any] struct {
 	first   []T
 	inFile  int
 	file    *os.File
+	noFile  bytes.Buffer
 	packer  *flate.Writer
 	encoder *gob.Encoder
 }
@@ -40,16 +42,14 @@ func (l *List[T]) Add(item T) error {
 		l.first = append(l.first, item)
 		return nil
 	}
-	if l.file == nil {
-		file, err := os.CreateTemp("", "tumbler-list-")
-		if err != nil {
-			return fileError(err)
+	if l.packer == nil {
+		var to io.Writer = &l.noFile
+		if file, err := os.CreateTemp("", "tumbler-list-"); err == nil {
+			_ = os.Remove(file.Name()) // at worst it stays, and only its owner can read it
+			l.file, to = file, file
 		}
-		if err := os.Remove(file.Name()); err != nil {
-			return fileError(errors.Join(err, file.Close()))
-		}
-		l.packer, _ = flate.NewWriter(file, flate.BestSpeed) // it only rejects unknown levels
-		l.file, l.encoder = file, gob.NewEncoder(l.packer)
+		l.packer, _ = flate.NewWriter(to, flate.BestSpeed) // it only rejects unknown levels
+		l.encoder = gob.NewEncoder(l.packer)
 	}
 	l.inFile++
 	return fileError(l.encoder.Encode(item))
@@ -73,11 +73,15 @@ func (l *List[T]) All() iter.Seq2[T, error] {
 	}
 }
 
-// rewind completes the file, and returns a decoder for it. It returns nil if there is no file.
+// rewind completes the file, and returns a decoder for it. It returns nil for a short list.
 func (l *List[T]) rewind() (decoder *gob.Decoder, err error) {
-	if l.file != nil {
+	if l.packer != nil {
 		err = l.packer.Close()
-		decoder = gob.NewDecoder(flate.NewReader(io.NewSectionReader(l.file, 0, 1<<62)))
+		var from io.Reader = bytes.NewReader(l.noFile.Bytes())
+		if l.file != nil {
+			from = io.NewSectionReader(l.file, 0, 1<<62)
+		}
+		decoder = gob.NewDecoder(flate.NewReader(from))
 	}
 	return decoder, err
 }

@@ -42,11 +42,17 @@ func TestALongListIsPrintedLikeOneInMemory(t *testing.T) {
 	require.Error(t, list.AppendJSON(&got, document(all[:1]), "items"))
 }
 
-func TestOnlyALongListNeedsADirectory(t *testing.T) {
+func TestALongListNeedsNoDirectory(t *testing.T) {
 	t.Setenv("TMPDIR", filepath.Join(t.TempDir(), "missing"))
 	var list List[int]
-	for n := range InMemory {
+	for n := range InMemory + 5 {
 		require.NoError(t, list.Add(n))
 	}
-	require.ErrorContains(t, list.Add(0), "set TMPDIR")
+	want := 0
+	for n, err := range list.All() {
+		require.NoError(t, err)
+		require.Equal(t, want, n)
+		want++
+	}
+	require.Equal(t, InMemory+5, want)
 }

@@ -127,9 +127,6 @@ func List(ctx context.Context, v *fsm.View, q Query) (out client.Exposure, err e
 	}
 	out = l.result()
 	out.Groups = slices.DeleteFunc(out.Groups, func(g client.ExposedGroup) bool { return g.Count == 0 })
-	if l.pageIsFull() {
-		out.Groups[0].Count, out.Next = pageSize, out.Groups[0].Items[pageSize-1].ID
-	}
 	return out, nil
 }
 
@@ -141,6 +138,9 @@ func (l *lister) result() client.Exposure {
 			l.trim(g)
 			out.Groups = append(out.Groups, *g)
 		}
+	}
+	if l.pageIsFull() {
+		out.Groups[0].Count, out.Next = pageSize, out.Groups[0].Items[pageSize-1].ID
 	}
 	return out
 }

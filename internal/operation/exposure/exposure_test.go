@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -309,6 +310,13 @@ func TestPagesHaveEachKeyOnce(t *testing.T) {
 	a, b := first.Groups[0].Items, second.Groups[0].Items
 	if len(a) != 5000 || len(b) != 2 || a[4999].ID >= b[0].ID || second.Next != "" {
 		t.Errorf("the first page has %d keys up to %s, and the second is %+v", len(a), first.Next, second)
+	}
+	view, q := f.View(), exposure.Query{Kind: "key"}
+	defer view.Close()
+	full := must(exposure.Page(t.Context(), view, q, "start"))
+	rest := must(exposure.Page(t.Context(), view, q, full.NextCursor))
+	if full.Groups[0].Count != 5000 || !slices.Equal(rest.Groups[0].Items, b) || rest.Records > 10 || rest.NextCursor != "" {
+		t.Errorf("with a cursor the first page counts %d keys, and the second is %+v", full.Groups[0].Count, rest)
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -16,9 +15,10 @@ import (
 
 // A list has three stages: the kinds with few things, the records of services, and the keys. Each
 // kind belongs to one stage. A cursor is firstPage, or a later stage with the last id that it has
-// read.
+// read. If one kind has filled a page, the cursor is afterItem with the id of its last item.
 const (
 	firstPage    = "start"
+	afterItem    = "after"
 	stageRecords = "records"
 	stageKeys    = "keys"
 )
@@ -32,20 +32,25 @@ const (
 func Page(ctx context.Context, v *fsm.View, q Query, cursor string) (out client.ExposurePage, err error) {
 	stage, id, _ := strings.Cut(cursor, ".")
 	after, err := order.ParseID(id)
-	if q.After != "" || cursor != firstPage && (err != nil || stage != stageRecords && stage != stageKeys) {
+	if q.After != "" || cursor != firstPage && stage != afterItem && (err != nil || stage != stageRecords && stage != stageKeys) {
 		return out, &client.Error{Code: client.CodeInvalidRequest,
 			Message: fmt.Sprintf("the list cannot continue at %.60q", cursor),
 			Hint:    "give cursor=start or the next_cursor of a page, and leave out the parameter after"}
+	}
+	if stage == afterItem {
+		stage, q.After = firstPage, id
 	}
 	l, err := newLister(ctx, v, q)
 	if err != nil {
 		return out, err
 	}
-	if l.workLeft = cmp.Or(q.WorkPerPage, workPerPage); q.Kind != "" {
-		l.limit = math.MaxInt32 / 2 // a cursor cannot point into the first stage
-	}
+	l.workLeft = cmp.Or(q.WorkPerPage, workPerPage)
 	err = l.walk(stage, after)
-	return client.ExposurePage{Exposure: l.result(), NextCursor: l.next, Records: l.records}, err
+	out = client.ExposurePage{Exposure: l.result(), NextCursor: l.next, Records: l.records}
+	if out.Next != "" {
+		out.NextCursor, out.Next = afterItem+"."+out.Next, ""
+	}
+	return out, err
 }
 
 // AllRenewed reports whether a backup of this state has no stolen secret in use.

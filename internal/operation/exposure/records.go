@@ -49,7 +49,7 @@ func (l *lister) addAPIKeys() error {
 			g.Count++
 		} else if id.String() > l.After {
 			k, err := l.view.APIKey(id)
-			if err != nil {
+			if err := cmp.Or(err, fair.Yield(l.ctx)); err != nil {
 				return err
 			}
 			l.add(apiKey, id, k.Name, "tumbler kms apikey delete {}")
