@@ -67,7 +67,7 @@ type APIKeyQuery struct {
 
 func (q APIKeyQuery) excludes(k APIKey) bool {
 	prefix := strings.ToLower(strings.TrimSuffix(q.Find, "..."))
-	isFound := q.Find == "" || k.Name == q.Find || len(prefix) >= 8 && strings.HasPrefix(k.ID, prefix)
+	isFound := q.Find == "" || k.Name == q.Find || k.ID == q.Find || len(prefix) >= 8 && strings.HasPrefix(k.ID, prefix)
 	return !isFound || q.Managers && !slices.ContainsFunc(k.Grants, func(g Grant) bool {
 		return g == Grant{Role: RoleManager, Expires: g.Expires} && (g.Expires.IsZero() || g.Expires.After(time.Now()))
 	})

@@ -21,7 +21,7 @@ func TestAPIKeysFromNodesOfTwoReleases(t *testing.T) {
 				}
 				return accessPage{APIKeys: []APIKey{all[0], all[1]}}, nil
 			}
-			for q, want := range map[APIKeyQuery]string{{}: "12", {Find: "a"}: "2", {Find: "1"}: "", {Managers: true}: "1", {Limit: 1}: "2"} {
+			for q, want := range map[APIKeyQuery]string{{}: "12", {Find: "a"}: "2", {Find: "1"}: "1", {Find: "c"}: "", {Managers: true}: "1", {Limit: 1}: "2"} {
 				found, err := q.read(t.Context(), node)
 				got := ""
 				for _, k := range found.APIKeys {
