@@ -171,7 +171,9 @@ func (s *Store) applyCommand(b *pebble.Batch, command Command, log *raft.Log) (R
 		return Result{}, b, err
 	}
 	if !t.isRewrapStep(command, s.control) {
-		s.visible = log.Index
+		if !t.isIndexStep(command, s.control) {
+			s.visible = log.Index
+		}
 		s.noteChange(t, command)
 	}
 	s.noteNewKeys(t, command)

@@ -149,13 +149,22 @@ func (c *BuildIndexes) apply(t *tx) error {
 				return false, nil
 			}
 			t.result.Count, p.Records, size = t.result.Count+1, p.Records+1, size+len(value)
-			return true, row.add(t, key, value)
+			if err := row.add(t, key, value); !errors.Is(err, ErrUndecodable) {
+				return true, err
+			}
+			return true, nil // nobody can use this record, and it would stop the node at every start
 		})
 		if t.setProgress(id, p); err != nil || !p.IsComplete {
 			return err
 		}
 	}
 	return nil
+}
+
+// isIndexStep is like isRewrapStep for a BuildIndexes that has completed no index.
+func (t *tx) isIndexStep(command Command, before *controlState) bool {
+	_, builds := command.(*BuildIndexes)
+	return builds && len(t.control.missingIndexes()) == len(before.missingIndexes())
 }
 
 // MissingIndexes returns the names of the indexes that BuildIndexes has yet to complete, in the

@@ -313,6 +313,7 @@ func TestEntriesOfListsNeverChange(t *testing.T) {
 func TestARotationWritesNoEntryOfLists(t *testing.T) {
 	w := newRewrappingCluster(t, 3)
 	require.NoError(t, w.store.db.DeleteRange(dbKey(prefixListCount), dbKey(prefixList+1), pebble.NoSync))
+	w.rewrap(1, 2)
 	w.advanceTo(StateComplete)
 	require.NoError(t, scanRange(w.store.db, dbKey(prefixListCount), dbKey(prefixList+1), func(key, _ []byte) (bool, error) {
 		return false, fmt.Errorf("it has written %q", key)
@@ -350,4 +351,17 @@ func FuzzListEntry(f *testing.F) {
 		e := entries[slices.IndexFunc(entries, func(e indexEntry) bool { return e.key[0] == g.position(keylist.Name) })]
 		require.Equal(t, k.listRow(), g.rowOf(keylist.Name, e.key, e.value))
 	})
+}
+
+func TestTheBuildPassesADamagedRecordAndDelaysNoRead(t *testing.T) {
+	r := newListedKeys(t, IndexLevel, 1)
+	created := r.mustPropose(r.bulk(3, 1, func(int) KeyMetadata { return KeyMetadata{} })).Index
+	for _, s := range []*Store{r.store, r.other} {
+		require.NoError(t, s.db.Set(dbKey(prefixKey, r.ids[0][:]), []byte{0xff}, pebble.NoSync))
+	}
+	r.mustPropose(&BuildIndexes{Limit: 2})
+	require.Equal(t, created, r.store.VisibleIndex())
+	completed := r.mustPropose(&BuildIndexes{Limit: 2}).Index
+	require.Equal(t, completed, r.store.VisibleIndex())
+	require.False(t, r.isBuilding())
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -42,7 +43,8 @@ func TestCursorsShowOnlyTheKeysOfATeam(t *testing.T) {
 		ids = append(ids, id)
 	}
 	team := c.signInWith(fsm.Grant{Role: "Reader", KeyRing: "team"}, fsm.Grant{Role: "Reader", Key: ids[0]},
-		fsm.Grant{Role: "Reader", Key: ids[1], KeyRing: "team"}, fsm.Grant{Role: "Reader", KeyRing: "default", Expires: 1})
+		fsm.Grant{Role: "Reader", Key: ids[39]}, fsm.Grant{Role: "Reader", KeyRing: "default", Expires: fsm.TimeOf(c.cluster.Now().Add(time.Second))})
+	c.advance(2 * time.Second)
 	for _, next := range []fsm.Command{&fsm.RaiseFeatureLevel{Level: fsm.IndexLevel}, &fsm.BuildIndexes{Limit: 20}, &fsm.BuildIndexes{Limit: 999}} {
 		c.cluster.MustPropose(next)
 		for ring, want := range map[string]string{"": "k0 k35 k36 k37 k38 k39", "default": "k0", "none": ""} {

@@ -8,7 +8,7 @@ import (
 	"tumbler/internal/retry"
 )
 
-// recordsInIndexStep keeps one fsm.BuildIndexes at about 10 ms, for which other changes wait.
+// recordsInIndexStep keeps one fsm.BuildIndexes short, since other changes wait for it.
 const recordsInIndexStep = 256
 
 // buildIndexes builds the missing indexes while this node is the leader. The state has the
@@ -24,7 +24,17 @@ func (n *Node) buildIndexes(ctx context.Context) {
 			continue
 		}
 		pause = time.Since(began) // clients get half of the time, and the busier they are, the slower the build
+		if n.replica.holds(buildsIntoIncrements) {
+			pause = max(pause, checkInterval)
+		}
 	}
+}
+
+// buildsIntoIncrements reports whether increments must save the entries of the next step. At full
+// speed those would exceed their limits within seconds.
+func buildsIntoIncrements(v *fsm.View) bool {
+	missing, _ := v.MissingIndexes()
+	return len(missing) > 0 && missing[0] != "keys"
 }
 
 // isIndexStepDue reports whether an index is missing, and no rewrap needs the processors.

@@ -82,6 +82,9 @@ func (o ListOptions) startPosition() (listPosition, error) {
 
 func (k *KMS) pageAt(ctx context.Context, o ListOptions, at *listPosition) (keys []Key, hasMore bool, err error) {
 	answer, err := k.keysAfter(ctx, o.request(), cmp.Or(at.cursor, at.lastID, firstCursor))
+	if err == nil && !answer.Metadata.HasCursors && *at == (listPosition{}) { // the server ignores the cursor
+		return answer.Resources, len(answer.Resources) >= o.Limit, nil
+	}
 	if at.cursor = answer.Metadata.NextCursor; HasReason(err, reasonBadQuery) || err == nil && !answer.Metadata.HasCursors {
 		return k.pageByOffset(ctx, o, at)
 	}
