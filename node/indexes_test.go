@@ -38,6 +38,7 @@ func TestTheLeaderBuildsIndexesAfterAnUpgrade(t *testing.T) {
 func TestIndexesWaitForARewrap(t *testing.T) {
 	c := testcluster.New(t, testcluster.Options{FeatureLevel: fsm.IndexLevel - 1})
 	c.MustPropose(&fsm.RaiseFeatureLevel{Level: fsm.IndexLevel})
+	c.CreateKeys(1, 3, 32)
 	c.Submit(order.Rotate, nil)
 	for _, state := range []fsm.RotationState{fsm.StateRewrapping, fsm.StateComplete} {
 		c.AdvanceTo(state)
