@@ -298,3 +298,23 @@ func (m *mender) countKeyRings() {
 		m.set(ringKey(ringCount, ""), binary.AppendUvarint(nil, count))
 	}
 }
+
+// redoSettingsRecord repeats what a committed command does with a key ring or a mount. The cluster
+// has accepted at most one command for each revision, usually the first. A further one only adds a
+// new record, and the report names the records of both.
+func (m *filler) redoSettingsRecord(c *UpdateInstance) {
+	if c.Settings.Revision > m.lastUpdate.Settings.Revision {
+		m.lastUpdate = *c
+		m.redoRecords(c.asRecordChange())
+		return
+	}
+	if c.Put != nil && c.Put.Revision == 1 {
+		m.redoRecords(c.asRecordChange())
+	}
+	for _, each := range []*UpdateInstance{&m.lastUpdate, c} {
+		r := cmp.Or(each.Put, &VaultRecord{})
+		if each.Put != nil || each.Delete != nil && m.get(dbKey(prefixVaultRecord, each.Delete.ID[:]), r) {
+			m.warn(r.Kind.row().name, r.ID, r.Name, "the log does not show whether the cluster has accepted its change or deletion, so check it")
+		}
+	}
+}

@@ -67,14 +67,15 @@ func TestASalvageMendsAKeyRingFromTheLog(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	create := w.putShop(1, oneKeyAtMost)
 	loser := w.putShop(1, KeyRingSettings{})
-	loser.Put.ID, loser.Put.Name = ID{1}, "other"
+	loser.Put.ID = ID{1}
+	deletion := &UpdateInstance{Settings: create.Settings, Delete: &RecordRevision{create.Put.ID, 1}}
 	w.mustPropose(create)
 	for want, verdict := range []error{salvage.ErrWrongTag, nil} {
 		damaged := copyOfStore(t, w.store)
 		require.NoError(t, damaged.db.Delete(dbKey(prefixVaultRecord, create.Put.ID[:]), pebble.NoSync))
 		require.NoError(t, damaged.db.DeleteRange(dbKey(prefixKeyRing), dbKey(prefixKeyRing+1), pebble.NoSync))
 		must(damaged.MendSalvaged(Mending{
-			Committed: []Command{create, loser},
+			Committed: []Command{create, loser, deletion},
 			Retag:     func(_ [][]byte, _ []byte, tag AuthTag, _ []byte) (AuthTag, error) { return tag, verdict },
 		}))
 		require.Equal(t, want, must(viewOf(t, damaged).KeyRingCount()))

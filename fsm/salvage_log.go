@@ -275,10 +275,7 @@ func (m *filler) redo(command Command) {
 		m.redoTake(c)
 	case *UpdateInstance:
 		m.putSettings(&c.Settings, fromLog)
-		if c.Settings.Revision > m.settingsRevision { // of two commands for one revision, the first has won
-			m.settingsRevision = c.Settings.Revision
-			m.redoRecords(c.asRecordChange())
-		}
+		m.redoSettingsRecord(c)
 		for _, move := range c.MovedKeys {
 			m.redoKey(&move)
 		}

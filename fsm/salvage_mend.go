@@ -102,7 +102,7 @@ type filler struct {
 	deleted   map[ID]bool   // vault records
 	unfitting []Command     // see approximate
 
-	settingsRevision uint64 // the highest in those commands
+	lastUpdate UpdateInstance // the first of those commands with the highest revision
 }
 
 func newFiller(of *mender) *filler {
