@@ -90,7 +90,7 @@ func TestTheRateOfAKeyRingIsOnlyForItsTeam(t *testing.T) {
 	wantError(t, c.service.Rotate(ctx, team, key, nil, nil), kms.ErrKeyRingRate)
 	wantError(t, errorOf(c.service.ConfigureTransitKey(ctx, team, key, kms.TransitChanges{DeletionAllowed: new(false)})), kms.ErrKeyRingRate)
 	wantError(t, c.service.SetKeyRingLimits(ctx, team, "shop", kms.KeyRingLimitChanges{CallsPerSecond: new(0)}), kms.ErrForbidden)
-	wantError(t, errorOf(c.service.KeyRingStatus(ctx, outsider, "shop")), kms.ErrForbidden)
+	wantError(t, errorOf(c.service.KeyRingStatus(ctx, outsider, "shop")), kms.ErrKeyRingNotFound)
 	c.mustWrap(bank, nil)
 
 	c.must(c.service.Rotate(ctx, c.manager, key, nil, nil))

@@ -50,7 +50,7 @@ func TestAnInternalKeystoreObeysTheKeyLimitOfItsKeyRingButNoRate(t *testing.T) {
 	ids, err := f.kms.CreateMany(ctx, f.manager, slices.Repeat([]kms.BulkKey{{NewKey: kms.NewKey{Name: "key"}}}, 60))
 	f.check(err)
 	f.addKeystore("here", internal)
-	key := f.keyIn("here", o.Active)
+	key := f.must(on(kms.ActionActivateManagedKey, f.must(f.newKey("here")).Key.ID)).Key
 	if held := key.Copies[0]; held.InSync || !strings.Contains(held.Detail, "than its limit allows") {
 		t.Errorf("in a full key ring, the copy is %+v", held)
 	}

@@ -189,6 +189,7 @@ var errorTable = []errorRow{
 	{fsm.ErrTooManySyncs, client.CodeConflict, 409, ""},
 	{fsm.ErrInstanceChanged, client.CodeConflict, 409, ""},
 	{fsm.ErrKeyRingUnknown, client.CodeNotFound, 404, ""},
+	{fsm.ErrKeyRingFull, client.CodeConflict, 409, ""},
 	{fsm.ErrKeyRingNotEmpty, client.CodeConflict, 409, ""},
 	{fsm.ErrMountNotEmpty, client.CodeConflict, 409, ""},
 	{fsm.ErrTooManyRenewals, client.CodeConflict, 409, ""},

@@ -13,6 +13,12 @@ import (
 
 const kindTable = "fsm/kinds.go"
 
+// No service owns these kinds, and only these two files may name them.
+var (
+	kindsOfCore      = []string{"fsm.KindKeyRing", "fsm.KindMount"}
+	filesOfCoreKinds = []string{"fsm/key_rings.go", "internal/service/core/settings_records.go"}
+)
+
 // TestOnlyItsFileNamesAKindOfRecord checks that general code reads the table of kinds. Besides the
 // table, only these may name a kind: the one service that owns it, and in a package that is no
 // service the file with that service's name, such as fsm/kmip.go.
@@ -161,7 +167,11 @@ func misplacedKinds(all []sourceFile) (found []string) {
 			}
 		}
 		for _, u := range uses[kind] {
-			if u.in.pkg != owner && (fileOfService(u.in.pkg) != "" || path.Base(u.in.name) != fileOfService(owner)) {
+			isMisplaced := u.in.pkg != owner && (fileOfService(u.in.pkg) != "" || path.Base(u.in.name) != fileOfService(owner))
+			if slices.Contains(kindsOfCore, kind) {
+				isMisplaced = !slices.Contains(filesOfCoreKinds, u.in.name)
+			}
+			if isMisplaced {
 				found = append(found, u.in.line(u.at)+" names the kind "+kind)
 			}
 		}

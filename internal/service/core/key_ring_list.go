@@ -133,8 +133,8 @@ func (s *Service) KeyRingStatus(ctx context.Context, caller Caller, name string)
 		return KeyRingStatus{}, err
 	}
 	defer c.end()
-	if err := c.checkRoleForKeyRing(name); err != nil {
-		return KeyRingStatus{}, err
+	if !c.isAllowed(ActionListKeyRings, coversKeyRing(name)) { // whether it exists or not
+		return KeyRingStatus{}, ErrKeyRingNotFound.WithDetail("there is no key ring %q for the roles of this API key (%s)", Printable(name), FormatGrants(c.apiKey.Grants))
 	}
 	return c.keyRingStatus(name)
 }

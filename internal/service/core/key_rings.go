@@ -140,21 +140,14 @@ func (s *Service) SetKeyRing(ctx context.Context, caller Caller, idOrAlias, ring
 // in this key ring, the key ring exists, and its rate allows the call. It returns the settings with
 // which it has found the key ring.
 func (c *call) authorizedKeyRing(name string) (*instance, error) {
-	if err := c.checkRoleForKeyRing(name); err != nil {
-		return nil, err
+	if !c.isAllowed(c.event.Action, coversKeyRing(name)) {
+		return nil, ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s in the key ring %q",
+			FormatGrants(c.apiKey.Grants), c.event.Action, Printable(name))
 	}
 	if err := c.spendRate(name, fsm.ID{}); err != nil {
 		return nil, err
 	}
 	return c.instanceWithKeyRing(name)
-}
-
-func (c *call) checkRoleForKeyRing(name string) error {
-	if !c.isAllowed(c.event.Action, coversKeyRing(name)) {
-		return ErrForbidden.WithDetail("the roles of this API key (%s) do not allow %s in the key ring %q",
-			FormatGrants(c.apiKey.Grants), c.event.Action, Printable(name))
-	}
-	return nil
 }
 
 // instanceWithKeyRing returns the settings of the instance, or ErrKeyRingNotFound if it has no such

@@ -102,23 +102,6 @@ func (c *call) listedMountPaths() (paths []string, err error) {
 	return paths, err
 }
 
-// mountPathsWithPrefix returns paths of mounts. It stops reading when it has enough.
-func (c *call) mountPathsWithPrefix(prefix string, enough int) (paths []string, _ error) {
-	for _, m := range c.view.InstanceSettings().Mounts {
-		if strings.HasPrefix(m.Path, prefix) {
-			paths = append(paths, m.Path)
-		}
-	}
-	err := c.view.RecordsFrom(fsm.KindMount, fsm.ID{}, prefix, func(path string, _ fsm.ID) (bool, error) {
-		if !strings.HasPrefix(path, prefix) {
-			return false, nil
-		}
-		paths = append(paths, path)
-		return len(paths) < enough, nil
-	})
-	return paths, err
-}
-
 // FindMount returns the mount with a path, and whether Mounts would list it.
 func (s *Service) FindMount(ctx context.Context, caller Caller, path string) (Mount, bool, error) {
 	c, err := s.begin(ctx, caller, ActionListMounts, "")
@@ -242,10 +225,7 @@ func (s *Service) DisableMount(ctx context.Context, caller Caller, path string) 
 		if err != nil || !found {
 			return cmp.Or(err, errUnchanged)
 		}
-		u.Settings.Mounts = slices.DeleteFunc(u.Settings.Mounts, func(other Mount) bool { return other.Path == m.Path })
-		record, err := c.settingsRecord(fsm.KindMount, path)
-		deleteSettingsRecord(u, record)
-		return err
+		return c.removeMount(u, m.Path)
 	})
 }
 

@@ -162,3 +162,28 @@ func (c *call) putMount(u *fsm.UpdateInstance, m Mount) error {
 	}
 	return nil
 }
+
+// removeMount is the inverse of putMount.
+func (c *call) removeMount(u *fsm.UpdateInstance, path string) error {
+	u.Settings.Mounts = slices.DeleteFunc(u.Settings.Mounts, func(other Mount) bool { return other.Path == path })
+	record, err := c.settingsRecord(fsm.KindMount, path)
+	deleteSettingsRecord(u, record)
+	return err
+}
+
+// mountPathsWithPrefix returns paths of mounts. It stops reading when it has enough.
+func (c *call) mountPathsWithPrefix(prefix string, enough int) (paths []string, _ error) {
+	for _, m := range c.view.InstanceSettings().Mounts {
+		if strings.HasPrefix(m.Path, prefix) {
+			paths = append(paths, m.Path)
+		}
+	}
+	err := c.view.RecordsFrom(fsm.KindMount, fsm.ID{}, prefix, func(path string, _ fsm.ID) (bool, error) {
+		if !strings.HasPrefix(path, prefix) {
+			return false, nil
+		}
+		paths = append(paths, path)
+		return len(paths) < enough, nil
+	})
+	return paths, err
+}
