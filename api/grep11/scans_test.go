@@ -14,7 +14,7 @@ import (
 func TestFindObjectsUsesTheTurnsOfItsToken(t *testing.T) {
 	var server *grep11.Server
 	f := newFixture(t, func(s *grep11.Server) { server = s })
-	session := f.newToken("shop")
+	session := &wire.Session{Token: f.newToken("shop").Token}
 	f = f.as(fsm.Grant{Role: string(kms.RoleKeyOperator), Token: fsm.ID(session.Token)})
 	find := func() { answer[wire.ObjectList](f, "Tokens.FindObjects", &wire.FindObjectsRequest{Session: session}) }
 	for busy, want := range map[string]bool{string(session.Token): true, "": false} {
