@@ -73,7 +73,7 @@ func (s *subject) breakIn(ctx context.Context) error {
 
 // countExposed wants the number of all keys.
 func (s *subject) countExposed() probe {
-	return probe{"cluster exposed", s.manager.commandWithCode("cluster exposed --output json", 1, some, fmt.Sprintf(`"count": %d\b`, s.allKeys()))}
+	return probe{"cluster exposed", s.manager.command("cluster exposed --output json", some, fmt.Sprintf(`"count": %d\b`, s.allKeys()))}
 }
 
 func (s *subject) listExposed() probe {

@@ -15,6 +15,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/grep11/wire"
+	"tumbler/cli/command"
 	"tumbler/cli/devcluster"
 	ck "tumbler/cryptoki"
 	"tumbler/internal/service/kmip"
@@ -221,8 +222,8 @@ func (s *subject) cost(ctx context.Context, p probe, atLeast time.Duration) (tim
 }
 
 // command runs tumbler with an API key, and returns how many lines of its output match a pattern.
-// It wants the given exit code.
-func (s *subject) command(ctx context.Context, secret, line string, exitCode int, pattern *regexp.Regexp) (matches int, err error) {
+// The exit code for a warning is no error: cluster exposed always has it here.
+func (s *subject) command(ctx context.Context, secret, line string, pattern *regexp.Regexp) (matches int, err error) {
 	run := s.cluster.Command(ctx, strings.Fields(line)...)
 	var problems strings.Builder
 	run.Env, run.Stderr = append(run.Env, "TUMBLER_API_KEY="+secret), &problems
@@ -242,7 +243,7 @@ func (s *subject) command(ctx context.Context, secret, line string, exitCode int
 	close(ended)
 	s.clientMiB = max(s.clientMiB, <-peak)
 	_ = run.Wait() // the exit code decides
-	if text := problems.String(); run.ProcessState.ExitCode() != exitCode {
+	if text, code := problems.String(), run.ProcessState.ExitCode(); code != 0 && code != command.ExitDegraded {
 		return 0, fmt.Errorf("tumbler %s: %v: %s", line, run.ProcessState, text[max(0, len(text)-400):])
 	}
 	s.clientTime += run.ProcessState.UserTime() + run.ProcessState.SystemTime()

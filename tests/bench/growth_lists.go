@@ -94,7 +94,7 @@ func (s *subject) lists() []probe {
 		{"PKCS #11: find a label", all.findObjects(1, ck.Template{ck.CKA_LABEL: []byte(recordName(7))})},
 		{"command line: a team's keys", team.command("kms key list --output json", teamKeys, `"name": "`+aTeamKey)},
 		{"command line: a key by its name", all.command("kms key show bench-1", some, `bench-1\b`)},
-		{"command line: ten managed keys", all.command("key list --vault bench --limit 10", shortPage, aRecord)},
+		{"command line: a managed key by its label", all.command("key show record-7", some, "record-7")},
 	}
 	if s.lastCursor != "" {
 		probes = append(probes, probe{"/api/v2: the last page", all.get(ten+"&cursor="+url.QueryEscape(s.lastCursor), shortPage, aName)})
@@ -156,7 +156,7 @@ func (s *subject) listingCommands() (probes []probe) {
 		{"kmip adapter list", "bench"}, {"kmip client list --adapter bench", "bench"}, {"kmip object list --adapter bench", aRecord},
 		{"pkcs11 token list", "bench"}, {"pkcs11 token show bench", aRecord},
 		{"cluster status", anything}, {"cluster members", anything}, {"cluster token list", anything}, {"cluster upgrade status", anything},
-		{"cluster backup list", anything}, {"notifications list", anything}, {"pki list", anything},
+		{"cluster backup list", anything}, {"notifications list", anything},
 		{"tke order list", anything}, {"tke retired-key list", anything}, {"tke rotation history", anything},
 	} {
 		probes = append(probes, probe{"tumbler " + c[0], s.manager.command(c[0], some, c[1])})

@@ -127,13 +127,9 @@ func (u *user) countKeys(query string, want int) func(context.Context) error {
 
 // command wants so many lines of output that match a pattern.
 func (u *user) command(line string, want int, pattern string) func(context.Context) error {
-	return u.commandWithCode(line, 0, want, pattern)
-}
-
-func (u *user) commandWithCode(line string, exitCode, want int, pattern string) func(context.Context) error {
 	expression := regexp.MustCompile(pattern)
 	return func(ctx context.Context) error {
-		got, err := u.of.command(ctx, u.secret, line, exitCode, expression)
+		got, err := u.of.command(ctx, u.secret, line, expression)
 		return checkCount(pattern, got, want, err)
 	}
 }
