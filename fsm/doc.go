@@ -16,7 +16,7 @@
 //   - Indexes: indexes.go builds them after an upgrade. key_list_index.go has the one for lists of
 //     keys, and key_list.go reads it.
 //   - Records of services: records.go and record_*.go serve all kinds. What is special to one
-//     service is in vaults.go, ep11.go, kmip.go, key_rings.go or registration*.go.
+//     service is in vaults.go, ep11.go, kmip.go, key_rings.go or registrations.go.
 //     No other file names a kind.
 //   - Access: api_keys.go, bearer_tokens.go, sign_in.go and revocations.go. access_*.go has their
 //     index and lists.

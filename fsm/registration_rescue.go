@@ -43,7 +43,7 @@ func checkRegistrationIsMissed(from reader, r *VaultRecord, counts bool) error {
 func (m *filler) settleRegistrations() {
 	stored, raised, k := map[ID]RegistrationTotals{}, map[ID]RegistrationTotals{}, Key{}
 	eachRecord(m.mender, m.db, prefixVaultRecord, func(key []byte, r *VaultRecord) {
-		if r.Kind != KindRegistration {
+		if !r.isRegistration() {
 			return
 		}
 		id, resource := r.registeredKey()
@@ -74,10 +74,11 @@ func (m *filler) settleRegistrations() {
 
 // redoUpdate is like redoKey, and also writes or removes the record of a registration.
 func (m *filler) redoUpdate(c *UpdateKey) {
-	hasLostRace := c.ExpectedRevision != 0 && m.revisions[c.Key] > c.ExpectedRevision
+	hasLostRace := c.ExpectedRevision != 0 && max(m.revisions[c.Key], m.updates[c.Key]) > c.ExpectedRevision
 	if m.redoKey(c); hasLostRace {
 		return
 	}
+	m.updates[c.Key] = c.ExpectedRevision + 1
 	records := c.Registered.asRecords()
 	for _, r := range records.Put { // a resource can register again
 		delete(m.deleted, r.ID)

@@ -92,6 +92,8 @@ func (k *Key) RegistrationRecord(r Registration) VaultRecord {
 	}
 }
 
+func (r *VaultRecord) isRegistration() bool { return r.Kind == KindRegistration }
+
 // Registration decodes the body of a record of KindRegistration.
 func (r *VaultRecord) Registration() (Registration, error) {
 	return asRecord[Registration]([]byte{prefixVaultRecord}, r.Body)

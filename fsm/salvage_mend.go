@@ -99,6 +99,7 @@ type filler struct {
 
 	// These are about the committed commands so far.
 	revisions map[ID]uint64 // of keys
+	updates   map[ID]uint64 // likewise after the last UpdateKey, even if the state had its change
 	deleted   map[ID]bool   // vault records
 	unfitting []Command     // see approximate
 
@@ -109,6 +110,7 @@ func newFiller(of *mender) *filler {
 	m := &filler{
 		mender: of, retirement: of.store.control.retirement, records: of.indexedRecords(), orphans: map[ID]uint64{},
 		hasBlob: map[ID]bool{}, copied: map[string]bool{}, revisions: map[ID]uint64{}, deleted: map[ID]bool{},
+		updates: map[ID]uint64{},
 	}
 	m.keys = m.indexedKeys()
 	for n, h := range m.countBlobs() {

@@ -13,11 +13,14 @@ import (
 
 const kindTable = "fsm/kinds.go"
 
-// No service owns these kinds, and only these two files may name them.
-var (
-	kindsOfCore      = []string{"fsm.KindKeyRing", "fsm.KindMount"}
-	filesOfCoreKinds = []string{"fsm/key_rings.go", "internal/service/core/settings_records.go"}
-)
+// kindsOfCore has the kinds that no service owns, with the only files that may name them.
+var kindsOfCore = map[string][]string{
+	"fsm.KindKeyRing":      filesOfKeyRings,
+	"fsm.KindMount":        filesOfKeyRings,
+	"fsm.KindRegistration": {"fsm/registrations.go", "internal/service/core/registrations.go"},
+}
+
+var filesOfKeyRings = []string{"fsm/key_rings.go", "internal/service/core/settings_records.go"}
 
 // TestOnlyItsFileNamesAKindOfRecord checks that general code reads the table of kinds. Besides the
 // table, only these may name a kind: the one service that owns it, and in a package that is no
@@ -168,8 +171,8 @@ func misplacedKinds(all []sourceFile) (found []string) {
 		}
 		for _, u := range uses[kind] {
 			isMisplaced := u.in.pkg != owner && (fileOfService(u.in.pkg) != "" || path.Base(u.in.name) != fileOfService(owner))
-			if slices.Contains(kindsOfCore, kind) {
-				isMisplaced = !slices.Contains(filesOfCoreKinds, u.in.name)
+			if files, ok := kindsOfCore[kind]; ok {
+				isMisplaced = !slices.Contains(files, u.in.name)
 			}
 			if isMisplaced {
 				found = append(found, u.in.line(u.at)+" names the kind "+kind)

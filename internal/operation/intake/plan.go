@@ -45,6 +45,7 @@ type planner struct {
 	logged     map[fsm.ID]fsm.Find // the keys, and the newest records, in the backup's commands
 	deleted    map[fsm.ID]bool     // what those commands purge or delete
 	tokens     map[fsm.ID][]owner  // the tokens that they write
+	counted    []fsm.FoundKey      // records that a key counts. They come last, since keys matter more
 	compared   uint64
 	batch      []cbor.RawMessage
 	size, full int // bytes of all items, and of those in Batches
@@ -75,6 +76,9 @@ func NewPlan(ctx context.Context, present, saved *fsm.Store, commands []*raft.Lo
 	}
 	for i := 0; i < len(logged) && err == nil; i++ {
 		err = p.consider(ctx, logged[i], false)
+	}
+	for i := 0; i < len(p.counted) && err == nil; i++ {
+		err = p.add(ctx, p.counted[i], false)
 	}
 	if p.More = errors.Is(err, errFull); err == nil || p.More {
 		err = p.endBatch()
@@ -146,6 +150,20 @@ func (p *planner) consider(ctx context.Context, found fsm.FoundKey, isOfState bo
 	if lacks, err := p.own.Lacks(found, orchestrator.VersionsOf); err != nil || !lacks || slices.Contains(p.Skip, found.ID) {
 		return cmp.Or(err, ctx.Err())
 	}
+	if isCounted(found) {
+		p.counted = append(p.counted, found)
+		return nil
+	}
+	return p.add(ctx, found, isOfState)
+}
+
+func isCounted(found fsm.FoundKey) bool {
+	r := found.Find().Record
+	return r != nil && r.Kind.Traits().IsCounted
+}
+
+// add tries to take what the cluster lacks, and notes the result in the plan.
+func (p *planner) add(ctx context.Context, found fsm.FoundKey, isOfState bool) error {
 	f := fitter{item: item{Find: found.Find(), RecordKeys: p.recordKeys, IsDeleted: p.deleted[found.ID]}}
 	if p.isObsolete(&f.Find) {
 		return nil
@@ -164,6 +182,9 @@ func (p *planner) consider(ctx context.Context, found fsm.FoundKey, isOfState bo
 	}
 	if err = cmp.Or(err, ctx.Err()); err != nil || errors.Is(refusal, errNotLacking) {
 		return err
+	}
+	if errors.Is(refusal, fsm.ErrKeyNotFound) && isCounted(found) { // its key was skipped, or is listed as not taken
+		return nil
 	}
 	if refusal != nil {
 		p.NotTaken = append(p.NotTaken, f.describe(reason(refusal)))

@@ -5,6 +5,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"tumbler/fsm"
 	"tumbler/kms"
 )
 
@@ -15,6 +16,8 @@ func TestRegistrationsComeOnlyWithTheirKey(t *testing.T) {
 	for _, r := range [][2]string{{id, "a"}, {id, "b"}, {"common", "c"}} {
 		must(lost.keys.CreateRegistration(ctx, lost.manager(), r[0], kms.NewRegistration{Resource: crn + r[1], PreventKeyDeletion: true}))
 	}
+	skipped, _ := kms.ParseID(id)
+	require.Empty(t, h.plan(lost, Options{Skip: []fsm.ID{skipped}}).NotTaken)
 	require.Empty(t, h.take(h.plan(lost, Options{})))
 	require.Len(t, must(h.keys.RegistrationPage(ctx, h.manager(), "", kms.RegistrationOptions{})).Registrations, 2)
 	for _, name := range []string{"a", "b"} {

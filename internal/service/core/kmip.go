@@ -126,7 +126,7 @@ func entryName(kind fsm.RecordKind) string {
 	if kind == fsm.KindKMIPAdapter || kind == fsm.KindKMIPCertificate || kind == fsm.KindKMIPObject {
 		return "KMIP entry"
 	}
-	if kind == fsm.KindRegistration {
+	if isRegistration(kind) {
 		return "registration"
 	}
 	return "vault entry"

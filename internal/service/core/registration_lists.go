@@ -136,12 +136,8 @@ func (c *call) listRegistrations(o RegistrationOptions, fill func(*registrationL
 	if o.Cursor != "" && (o.Offset != 0 || o.Count) {
 		return none, ErrBadQuery.WithDetail("cursor: leave out offset and totalCount")
 	}
-	if o.Cursor != "" && o.Cursor != FirstCursor {
-		position, err := base64.RawURLEncoding.DecodeString(o.Cursor)
-		if err != nil || len(position) < len(l.key) || len(position) > len(l.key)+1+maxCRNSize {
-			return none, ErrBadQuery.WithDetail("cursor: want %s, or the cursor in the previous page of registrations", FirstCursor)
-		}
-		l.key, l.place = fsm.ID(position), string(position[len(l.key):])
+	if o.Cursor != "" && o.Cursor != FirstCursor && !l.parseCursor(o.Cursor) {
+		return none, ErrBadQuery.WithDetail("cursor: want %s, or the cursor in the previous page of registrations", FirstCursor)
 	}
 	if err := fill(l); err != nil {
 		return none, TranslateError(err)
@@ -150,9 +146,23 @@ func (c *call) listRegistrations(o RegistrationOptions, fill func(*registrationL
 		l.page.Total = l.selected
 	}
 	if l.isDone && o.Cursor != "" {
-		l.page.Next = base64.RawURLEncoding.EncodeToString(append(l.key[:], l.place...))
+		l.page.Next = l.nextCursor()
 	}
 	return l.page, nil
+}
+
+func (l *registrationList) nextCursor() string {
+	return base64.RawURLEncoding.EncodeToString(append(l.key[:], l.place...))
+}
+
+// parseCursor moves to a result of nextCursor. It reports false for any other text.
+func (l *registrationList) parseCursor(cursor string) bool {
+	position, err := base64.RawURLEncoding.DecodeString(cursor)
+	if err != nil || len(position) < len(l.key) || len(position) > len(l.key)+1+maxCRNSize {
+		return false
+	}
+	l.key, l.place = fsm.ID(position), string(position[len(l.key):])
+	return l.nextCursor() == cursor
 }
 
 func (l *registrationList) setTotal(all, preventing int) {

@@ -178,6 +178,8 @@ func (c *call) checkMayRegister(key *fsm.Key, want NewRegistration, version fsm.
 	return nil
 }
 
+func isRegistration(kind fsm.RecordKind) bool { return kind == fsm.KindRegistration }
+
 // readRegistration returns the record of a registration, which the caller must authenticate, and
 // its body. Both are empty if there is no such record.
 func (c *call) readRegistration(key *fsm.Key, resource string) (record fsm.VaultRecord, r fsm.Registration, err error) {
@@ -188,7 +190,7 @@ func (c *call) readRegistration(key *fsm.Key, resource string) (record fsm.Vault
 	case err != nil:
 		return record, r, err
 	}
-	if r, err = record.Registration(); err != nil || record.ID != id || record.Kind != fsm.KindRegistration || record.Revision == 0 {
+	if r, err = record.Registration(); err != nil || record.ID != id || !isRegistration(record.Kind) || record.Revision == 0 {
 		return record, r, ChangedOnDisk("registration", id)
 	}
 	return record, r, nil
