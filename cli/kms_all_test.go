@@ -24,7 +24,9 @@ func TestAPurgeBetweenTwoPagesHidesNoKey(t *testing.T) {
 	f.mux.HandleFunc("GET 127.0.0.1/api/v2/keys", func(w http.ResponseWriter, r *http.Request) {
 		offset, _ := strconv.Atoi(r.FormValue("offset"))
 		page := left[offset:min(offset+5000, len(left))]
-		left = keys[100:]
+		if !r.Form.Has("cursor") { // the client discards the answer of a node that ignores it
+			left = keys[100:]
+		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"resources": page})
 	})
 	require.Contains(t, f.mustRun("", "kms", "key", "min-version", "--all", "current"), "5,200 keys needed no change")

@@ -4,13 +4,15 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"tumbler/cryptounit/order"
 )
 
 func TestSignedOrdersAreFoundWithoutReadingOthers(t *testing.T) {
 	w := newInitializedCluster(t, 0)
 	// A scan of all orders fails at this record.
-	if err := w.store.db.Set(dbKey(prefixOrder, make([]byte, 32)), []byte{0xff}, nil); err != nil {
+	if err := w.store.db.Set(dbKey(prefixOrder, make([]byte, 32)), []byte{0xff}, pebble.NoSync); err != nil {
 		t.Fatal(err)
 	}
 	w.mustPropose(w.order(order.Rotate, nil))

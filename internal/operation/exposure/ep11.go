@@ -40,6 +40,9 @@ func (l *lister) addTokens() error {
 // addTokenObject adds an object of a token. Its command only lists, since one that deletes by
 // token, label or CKA_ID could destroy a renewed key too.
 func (l *lister) addTokenObject(r fsm.VaultRecord) {
+	if r.Kind != fsm.KindObject || !l.wants(tokenObject) {
+		return
+	}
 	if o, isExposed := ep11.ExposedObject(r, l.lockout); isExposed {
 		name := fmt.Sprintf("%s %.100q", o.Summary().Class, o.Attributes[ck.CKA_LABEL])
 		l.add(tokenObject, r.ID, name+" in token "+l.parentName(r), tool+" --list-objects")

@@ -23,6 +23,9 @@ func (l *lister) addAdapters() error {
 }
 
 func (l *lister) addKMIPObject(r fsm.VaultRecord) {
+	if r.Kind != fsm.KindKMIPObject || !l.wants(kmipObject) {
+		return
+	}
 	if name, isExposed := kmip.ExposedObject(r, l.lockout); isExposed {
 		l.add(kmipObject, r.ID, name+" in adapter "+l.parentName(r), fmt.Sprintf("tumbler kmip object show --adapter %s {}", r.Vault))
 	}

@@ -84,7 +84,9 @@ func (l *lister) walk(stage string, after fsm.ID) error {
 	l.isByID = true
 	if stage != stageKeys && l.wants(managedKey, tokenObject, kmipObject) {
 		err := l.view.VaultRecordsAfter(after, func(r fsm.VaultRecord) (bool, error) {
-			l.addRecord(r)
+			l.addManagedKey(r)
+			l.addTokenObject(r)
+			l.addKMIPObject(r)
 			return l.advance(stageRecords, r.ID, 1+len(r.Body)/bytesPerWork), fair.Yield(l.ctx)
 		})
 		if after = (fsm.ID{}); err != nil || l.next != "" {
@@ -109,18 +111,6 @@ func (l *lister) advance(stage string, id fsm.ID, work int) bool {
 		l.next = stage + "." + id.String()
 	}
 	return l.next == ""
-}
-
-// addRecord adds a record of one of the kinds of which there can be millions.
-func (l *lister) addRecord(r fsm.VaultRecord) {
-	switch {
-	case r.Kind == fsm.KindManagedKey && l.wants(managedKey):
-		l.addManagedKey(r, r.Name+" in vault "+l.parentName(r))
-	case r.Kind == fsm.KindObject && l.wants(tokenObject):
-		l.addTokenObject(r)
-	case r.Kind == fsm.KindKMIPObject && l.wants(kmipObject):
-		l.addKMIPObject(r)
-	}
 }
 
 // parentName returns the name of the vault, token or adapter of a record.

@@ -32,7 +32,7 @@ func (f *fixture) createManagedKeys(names ...string) (keys []*o.Key) {
 
 func TestSmallPagesAddUpToTheList(t *testing.T) {
 	f := newFixture(t)
-	f.createManagedKeys("a", "b", "c", "d")
+	f.createManagedKeys("one", "two", "three", "four")
 	f.CreateKeys(1, 5, 32)
 	f.rotate(order.AfterBreakIn)
 	f.expect("in one call", "1 api-key, 1 own-keys, 1 keystore, 4 managed-key, 5 key, 1 clean-up, 1 backup")

@@ -32,7 +32,11 @@ func (l *lister) addVaults() error {
 	})
 }
 
-func (l *lister) addManagedKey(r fsm.VaultRecord, name string) {
+func (l *lister) addManagedKey(r fsm.VaultRecord) {
+	if r.Kind != fsm.KindManagedKey || !l.wants(managedKey) {
+		return
+	}
+	name := r.Name + " in vault " + l.parentName(r)
 	k := orchestrator.Key{Entry: orchestrator.Entry{ID: r.ID}}
 	isMalformed := cbor.Unmarshal(r.Body, &k) != nil
 	inUse, _ := k.Exposure(l.lockout)
