@@ -230,8 +230,9 @@ func (q *KeyQuery) ranges() []positionRange {
 	return append(ranges, positionRange{dbKey(positionID, first), dbKey(positionID, last, []byte{0})})
 }
 
-// indexGroups returns the groups of the index that may have keys that q selects. It prefers those of
-// the index for lists: they have the same entries, and their number does not grow with the key rings.
+// indexGroups returns the groups of the index that may have keys that q selects. It prefers those
+// of the index for lists: they have the same entries, and their number does not grow with the key
+// rings.
 func (v *View) indexGroups(q *KeyQuery) (groups [][]byte, err error) {
 	if v.hasIndex(indexOfKeys) {
 		all, err := listGroups(v.snap.get(), q.KeyRings)

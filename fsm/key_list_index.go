@@ -36,7 +36,8 @@ type listClass struct {
 	flags uint16
 }
 
-// Values of listClass.flags. Each lower bit says that the keylist.Property with its number is not 0.
+// Values of listClass.flags. Each lower bit says that the keylist.Property with its number is
+// not 0.
 const (
 	classIsUnchanged = 1 << 8 // the date of the last update is that of the creation
 	classHasCapitals = 1 << 9 // lowerCase changes the name

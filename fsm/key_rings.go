@@ -8,9 +8,9 @@ import (
 )
 
 // From IndexLevel on, each new key ring and mount is a VaultRecord. These records are still parts
-// of the settings: UpdateInstance changes them, so InstanceSettings.Revision grows with each change.
-// InstanceSettings lists those of earlier levels. If a salvage has brought back old settings, a
-// name can be in both places, and the record counts.
+// of the settings: UpdateInstance changes them, so InstanceSettings.Revision grows with each
+// change. InstanceSettings lists those of earlier levels. If a salvage has brought back old
+// settings, a name can be in both places, and the record counts.
 
 // KeyRingLimits limit the use of a key ring. 0 means no limit.
 type KeyRingLimits struct {

@@ -120,14 +120,14 @@ type kindRow struct {
 	// checkIntake checks the state before an intake adds the record. It may be nil.
 	checkIntake func(*tx, *TakeKey) error
 	// checkIsMissed is for records that a key counts. It returns ErrKeyState if the key has all of
-	// them, so that a rescue must not add this one, and ErrKeyNotFound without the key. It may be nil.
-	// Without counts it reads only the key.
+	// them, so that a rescue must not add this one, and ErrKeyNotFound without the key. It may be
+	// nil. Without counts it reads only the key.
 	checkIsMissed func(_ reader, _ *VaultRecord, counts bool) error
 	// newKeys returns how many keys without a blob a change adds, for View.NewKeys. nil:
 	// countEachChange if the kind is rescued withChanges, or else none.
 	newKeys func(*tx, recordChange) int
-	// places returns the lists that have a record with this body, see record_lists.go. nil: the kind
-	// has no such lists, and no counter. Never change it for a kind that is released.
+	// places returns the lists that have a record with this body, see record_lists.go. nil: the
+	// kind has no such lists, and no counter. Never change it for a kind that is released.
 	places func(body []byte) []recordlist.Place
 }
 

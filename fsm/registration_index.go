@@ -65,8 +65,8 @@ func (t *tx) countRegistered(k *Key, sign int) {
 	}
 }
 
-// NextRegisteredKeys returns the ids of the first keys from an id on that may have registrations and
-// be in a scope, in ascending order. If it returns fewer than limit, there are no more.
+// NextRegisteredKeys returns the ids of the first keys from an id on that may have registrations
+// and be in a scope, in ascending order. If it returns fewer than limit, there are no more.
 func (v *View) NextRegisteredKeys(scope keylist.Scope, from ID, limit int) (ids []ID, err error) {
 	groups := [][]byte{dbKey(prefixRegistered)}
 	if scope.KeyRings != nil && v.hasIndex(indexOfRegistered) {

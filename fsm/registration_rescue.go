@@ -6,8 +6,8 @@ import (
 	"fmt"
 )
 
-// checkRegistrationIsMissed implements kindRow.checkIsMissed. A key misses records if it counts more
-// than the state has, as it does when it was just taken from another history.
+// checkRegistrationIsMissed implements kindRow.checkIsMissed. A key misses records if it counts
+// more than the state has, as it does when it was just taken from another history.
 func checkRegistrationIsMissed(from reader, r *VaultRecord, counts bool) error {
 	id, resource := r.registeredKey()
 	var k Key
@@ -38,8 +38,8 @@ func checkRegistrationIsMissed(from reader, r *VaultRecord, counts bool) error {
 	return err
 }
 
-// settleRegistrations removes the registrations of lost keys, and adds to a key's totals the records
-// that it cannot have counted. It subtracts nothing: only a Writer may give up a guard.
+// settleRegistrations removes the registrations of lost keys, and adds to a key's totals the
+// records that it cannot have counted. It subtracts nothing: only a Writer may give up a guard.
 func (m *filler) settleRegistrations() {
 	stored, raised, k := map[ID]RegistrationTotals{}, map[ID]RegistrationTotals{}, Key{}
 	eachRecord(m.mender, m.db, prefixVaultRecord, func(key []byte, r *VaultRecord) {

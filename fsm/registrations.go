@@ -10,9 +10,9 @@ import (
 )
 
 // From IndexLevel on, each new registration is a record of KindRegistration. Its name is the id of
-// its key, a space and the resource, and its body is a Registration. The key's record has only their
-// totals, under its tag. So a key stays guarded if such a record is removed from a disk, or lost.
-// Earlier registrations, and those of CopyKey, stay in Key.Registrations.
+// its key, a space and the resource, and its body is a Registration. The key's record has only
+// their totals, under its tag. So a key stays guarded if such a record is removed from a disk, or
+// lost. Earlier registrations, and those of CopyKey, stay in Key.Registrations.
 
 // RegistrationTally identifies a set of registrations. That of the empty set is zero.
 type RegistrationTally struct {

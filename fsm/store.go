@@ -316,8 +316,8 @@ func (s *Store) AppliedIndex() uint64 {
 }
 
 // VisibleIndex is like AppliedIndex, but leaves out rejected commands and the steps within a
-// rewrap or the build of an index, which no program that uses keys can tell. So their reads and writes need not wait until a
-// node has applied these steps, which are many and large.
+// rewrap or the build of an index, which no program that uses keys can tell. So their reads and
+// writes need not wait until a node has applied these steps, which are many and large.
 func (s *Store) VisibleIndex() uint64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

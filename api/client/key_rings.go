@@ -40,8 +40,8 @@ type KeyRingLimitChanges struct {
 	MaxKeys        *int `json:"maxKeys,omitempty"`        // up to 1,000,000,000
 }
 
-// KeyRings returns the key ring "default" and the at most 5,000 others, as far as the caller's roles
-// cover them. The oldest comes first.
+// KeyRings returns the key ring "default" and the at most 5,000 others, as far as the caller's
+// roles cover them. The oldest comes first.
 func (k *KMS) KeyRings(ctx context.Context) ([]KeyRing, error) {
 	const pageSize = 500
 	all := []KeyRing{}

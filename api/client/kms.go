@@ -80,8 +80,8 @@ func (k *KMS) List(ctx context.Context, o ListOptions) ([]Key, error) {
 	return keys, err
 }
 
-// ListAndCount is List, and also returns how many keys are on all pages together. A search for a part
-// of a name reads the records of all keys for that, in as many short calls as it takes.
+// ListAndCount is List, and also returns how many keys are on all pages together. A search for a
+// part of a name reads the records of all keys for that, in as many short calls as it takes.
 func (k *KMS) ListAndCount(ctx context.Context, o ListOptions) (keys []Key, total int, err error) {
 	if o.Search != "" && !o.Exact {
 		if keys, total, err = k.skim(ctx, o); !HasReason(err, reasonBadQuery) { // earlier releases have no cursors

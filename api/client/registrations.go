@@ -44,8 +44,8 @@ func (k *KMS) Registrations(ctx context.Context, o RegistrationOptions) (page []
 }
 
 // AllRegistrations returns all registrations that o selects. It ignores o.Offset, and reads o.Limit
-// of them with each call. An error ends the sequence. With nodes of earlier releases it uses offsets,
-// so it can then miss or repeat registrations while others are changed.
+// of them with each call. An error ends the sequence. With nodes of earlier releases it uses
+// offsets, so it can then miss or repeat registrations while others are changed.
 func (k *KMS) AllRegistrations(ctx context.Context, o RegistrationOptions) iter.Seq2[Registration, error] {
 	o.Limit, o.Offset = cmp.Or(max(o.Limit, 0), defaultPageSize), 0
 	return func(yield func(Registration, error) bool) {
@@ -70,7 +70,8 @@ func (k *KMS) AllRegistrations(ctx context.Context, o RegistrationOptions) iter.
 	}
 }
 
-// registrationsAt returns the page at a cursor. If the node has no cursors, the first page is empty.
+// registrationsAt returns the page at a cursor. If the node has no cursors, the first page is
+// empty.
 func (k *KMS) registrationsAt(ctx context.Context, o RegistrationOptions, cursor string) (page []Registration, next string, hasCursors bool, err error) {
 	var answer collection[Registration]
 	r := o.request()
@@ -85,8 +86,8 @@ func (k *KMS) registrationsAt(ctx context.Context, o RegistrationOptions, cursor
 	return answer.Resources, answer.Metadata.NextCursor, true, err
 }
 
-// CountRegistrations sets the numbers of registrations in keys that a node of an earlier release has
-// returned. It reports false if they may be too low, since it counts only 5,000 registrations.
+// CountRegistrations sets the numbers of registrations in keys that a node of an earlier release
+// has returned. It reports false if they may be too low, since it counts only 5,000 registrations.
 func (k *KMS) CountRegistrations(ctx context.Context, keys []Key) (isComplete bool, err error) {
 	o := RegistrationOptions{Limit: 1}
 	if _, _, isNew, err := k.registrationsAt(ctx, o, firstCursor); err != nil || isNew {

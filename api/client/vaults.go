@@ -124,7 +124,8 @@ func (r Resources[T, F]) listWithCursor(ctx context.Context, filter url.Values) 
 }
 
 // Page returns a part of what List returns. cursor is "" for the first page, and next is "" after
-// the last one. A page may be empty. If the node has no cursor for the list, the first page has all.
+// the last one. A page may be empty. If the node has no cursor for the list, the first page has
+// all.
 func (r Resources[T, F]) Page(ctx context.Context, filter url.Values, cursor string) (page []T, next string, err error) {
 	page, next, err = r.pageAt(ctx, filter, cmp.Or(cursor, firstCursor))
 	if cursor == "" && HasReason(err, reasonBadQuery) {

@@ -24,8 +24,8 @@ type foundRegistrations struct {
 	pager
 }
 
-// findRegistrations returns the registrations that the address of a page asks for: those of one key,
-// or with "" those of all keys.
+// findRegistrations returns the registrations that the address of a page asks for: those of one
+// key, or with "" those of all keys.
 func (s *Server) findRegistrations(r *request, key string) (found foundRegistrations, _ error) {
 	query := r.URL.Query()
 	found.Search = strings.TrimSpace(query.Get("q"))

@@ -109,8 +109,8 @@ func deleteRegistration(ctx context.Context, i *command.Invocation) error {
 	return printChange(i, err, "REGISTRATION_NOT_FOUND_ERR", "The registration was deleted.", "The key has no such registration")
 }
 
-// findRegistrations is like client.KMS.Registrations. It searches all keys in short calls, since one
-// call might not get through them in time.
+// findRegistrations is like client.KMS.Registrations. It searches all keys in short calls, since
+// one call might not get through them in time.
 func findRegistrations(ctx context.Context, kms *client.KMS, o client.RegistrationOptions) (page []client.Registration, total int, err error) {
 	if o.Key != "" || o.CRN == "" && o.PreventKeyDeletion == nil {
 		return kms.Registrations(ctx, o)

@@ -47,8 +47,8 @@ func rotateAllKeys(ctx context.Context, i *command.Invocation) (err error) {
 	if err := r.plan(ctx, i); err != nil {
 		return err
 	}
-	// This machine's clock could be slow, and leave keys out. With a time in the future, the command
-	// that continues this run would rotate keys again.
+	// This machine's clock could be slow, and leave keys out. With a time in the future, the
+	// command that continues this run would rotate keys again.
 	if latest := time.UnixMilli(r.newest + 1).UTC(); r.olderThan == nil || result.OlderThan.After(latest) {
 		result.OlderThan = latest
 	}

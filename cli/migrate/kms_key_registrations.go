@@ -9,8 +9,8 @@ import (
 	service "tumbler/kms"
 )
 
-// splitRegistrations removes and returns the registrations that do not fit into the call that copies
-// a key. Those that prevent the deletion come first.
+// splitRegistrations removes and returns the registrations that do not fit into the call that
+// copies a key. Those that prevent the deletion come first.
 func splitRegistrations(k *client.OldKey) (further []client.OldRegistration) {
 	if len(k.Registrations) > service.MaxRegistrations {
 		rank := map[bool]int{true: 0, false: 1}

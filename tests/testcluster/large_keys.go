@@ -8,7 +8,8 @@ import (
 	"tumbler/kms"
 )
 
-// RewriteKey changes the record of a key on all nodes, and gives it a valid tag. It changes no index.
+// RewriteKey changes the record of a key on all nodes, and gives it a valid tag. It changes no
+// index.
 func (c *Cluster) RewriteKey(key string, edit func(*fsm.Key)) {
 	c.t.Helper()
 	id, _ := kms.ParseID(key)

@@ -132,7 +132,8 @@ func (s *server) resourcesAtOffset(
 const keysForResources = 200
 
 // resourcesAtCursor returns resources in the order of their keys' labels.
-// Its cursors have a cursor for the keys, or a label and a cursor for the registrations of that key.
+// Its cursors have a cursor for the keys, or a label and a cursor for the registrations of that
+// key.
 func (s *server) resourcesAtCursor(
 	ctx context.Context, caller kms.Caller, store *orchestrator.Keystore, q listing.Query[orchestrator.Resource],
 ) (page resourcePage, _ error) {

@@ -135,7 +135,8 @@ type Query struct {
 type Page struct {
 	IDs   []order.ID
 	Total int // of all pages
-	// Next is the last key that the page has examined, or nil for the last page. It is in the scope.
+	// Next is the last key that the page has examined, or nil for the last page. It is in the
+	// scope.
 	Next *Row
 
 	Entries, Records int // how many entries of the index, and how many records, were read

@@ -32,7 +32,8 @@ const (
 	maxLinePause       = 250 * time.Millisecond
 )
 
-// inTurn calls change when the earlier calls for the key have ended, and says whether there were any.
+// inTurn calls change when the earlier calls for the key have ended, and says whether there were
+// any.
 func (t *keyTurns) inTurn(ctx context.Context, key fsm.ID, change func(hasWaited bool) error) error {
 	line := t.count(key, 1)
 	defer t.count(key, -1)

@@ -30,11 +30,11 @@ type ListOptions struct {
 	Sort        string  // properties, separated by commas; - before a property means descending; "": the same order in every call
 	Count       bool    // count all selected keys for Page.Total. For a part of a name, that reads the records of all keys
 	// Cursor is "start" for the first page, or Page.Next of the page before. Without Sort it may be
-	// the id of the key after which the page begins. With a cursor, Offset must be 0, and a page may
-	// be short or empty although more follow. "": the page is complete.
+	// the id of the key after which the page begins. With a cursor, Offset must be 0, and a page
+	// may be short or empty although more follow. "": the page is complete.
 	Cursor string
-	// Skim needs a Cursor. The call examines the next 10,000 keys, and Offset, Limit and Count apply
-	// to the selected ones among them. So several short calls can count what a search finds.
+	// Skim needs a Cursor. The call examines the next 10,000 keys, and Offset, Limit and Count
+	// apply to the selected ones among them. So several short calls can count what a search finds.
 	Skim bool
 }
 

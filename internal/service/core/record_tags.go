@@ -66,8 +66,8 @@ func (c *call) isAuthentic(record []byte, tag fsm.AuthTag) (bool, error) {
 	return c.hasValidTag(sha256.Sum256(record), tag, func() []byte { return record })
 }
 
-// hasValidTag is like isAuthentic for a record with this SHA-256. It calls record only if the crypto
-// unit has not authenticated it before.
+// hasValidTag is like isAuthentic for a record with this SHA-256. It calls record only if the
+// crypto unit has not authenticated it before.
 func (c *call) hasValidTag(digest fsm.Digest, tag fsm.AuthTag, record func() []byte) (bool, error) {
 	_ = fair.Yield(c.ctx) // lists authenticate each record that they return
 	message := append(append(make([]byte, 0, sha256.BlockSize), digest[:]...), tag[:]...)

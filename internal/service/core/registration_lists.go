@@ -24,8 +24,8 @@ type RegistrationOptions struct {
 	Resource           string // a CRN, in which * at the end of a segment stands for any text; segments that are left out after a * match too. "": all
 	PreventKeyDeletion *bool  // nil: all
 	Count              bool   // count the selected registrations on all pages
-	// Cursor is "start", or the RegistrationPage.Next of the page before. The page may then be short
-	// or empty. It allows neither Offset nor Count.
+	// Cursor is "start", or the RegistrationPage.Next of the page before. The page may then be
+	// short or empty. It allows neither Offset nor Count.
 	Cursor string
 }
 
@@ -235,8 +235,8 @@ func (l *registrationList) addKey(key *fsm.Key) error {
 	return err
 }
 
-// addLost lists the registrations that a key counts and that have no record, until end are selected.
-// So offsets and totals fit together.
+// addLost lists the registrations that a key counts and that have no record, until end are
+// selected. So offsets and totals fit together.
 func (l *registrationList) addLost(key *fsm.Key, end int) {
 	if now, _ := l.call.view.Key(key.ID); now.Registered != key.Registered { // the call has got a newer view
 		return

@@ -2,7 +2,8 @@
 // lists that the state keeps (internal/format/recordlist), so that it reads few other records.
 //
 // It promises:
-//   - The lists only propose records. Every filter is checked on the record that Table.Load returns.
+//   - The lists only propose records. Every filter is checked on the record that Table.Load
+//     returns.
 //   - Without a cursor, a page and its total are those that a scan of all records would give, or
 //     the query fails.
 //   - With a cursor, a call reads at most ReadsInPage records. The pages have every matching record
