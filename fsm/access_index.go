@@ -159,8 +159,8 @@ func (i *AccessItem) entries() (entries []accessEntry, counted []string) {
 	return entries, counted
 }
 
-// isLostRecord reports whether a record is missing or damaged. That must not stop the node: a
-// deletion cures it.
+// isLostRecord reports whether a record is missing or damaged. That must not stop the node. Its
+// entries and counts then differ from those of other nodes, which the digest of the state shows.
 func isLostRecord(err error) bool {
 	return errors.Is(err, ErrNotFound) || errors.Is(err, ErrUndecodable)
 }

@@ -18,19 +18,22 @@ type ruleRow struct {
 }
 
 func (s *Server) showRules(w http.ResponseWriter, r *request) error {
-	p, err := s.newAccessPage(r, rulesPath, "Sign-in rules", fsm.AccessRules, func(i fsm.AccessItem) string {
-		return strings.Join([]string{i.SignIn.Name, i.SignIn.Rule.Issuer, i.SignIn.Rule.Subject, i.APIKey.Name}, " ")
-	})
+	issuers, err := s.Service.Issuers(r.Context(), r.caller)
 	if err != nil {
-		return err
-	}
-	if p.Issuers, err = s.Service.Issuers(r.Context(), r.caller); err != nil {
 		return err
 	}
 	keys, err := s.Service.ListAccess(r.Context(), r.caller, fsm.AccessQuery{Kind: fsm.AccessAPIKeys, Cursor: "start", Limit: maxAPIKeyOptions})
 	if err != nil {
 		return err
 	}
+	// This call comes last, since the audit log names the last one.
+	p, err := s.newAccessPage(r, rulesPath, "Sign-in rules", fsm.AccessRules, func(i fsm.AccessItem) string {
+		return strings.Join([]string{i.SignIn.Name, i.SignIn.Rule.Issuer, i.SignIn.Rule.Subject, i.APIKey.Name}, " ")
+	})
+	if err != nil {
+		return err
+	}
+	p.Issuers = issuers
 	p.describe(p.list.Total, "sign-in rule", "A rule gives a workload the roles of an API key. The workload presents its own JWT or certificate, and needs no secret.")
 	p.Main = p.add("create-rule", when(len(p.Issuers) == 0, "A Manager of the instance must add an issuer first."))
 	p.Main.options = map[string][]string{}
