@@ -123,14 +123,13 @@ func (k *Key) listScopes() []string {
 
 // sortBytes returns a property that varies as a part of a position.
 func sortBytes(r keylist.Row, p keylist.Property) []byte {
-	switch p {
-	case keylist.ID:
-		return slices.Clone(r.ID[:])
-	case keylist.Name:
-		return append([]byte(r.Name), 0)
-	default:
+	if p < keylist.Dates {
 		return dateBytes(r.Numbers[p])
 	}
+	if p == keylist.Name {
+		return append([]byte(r.Name), 0)
+	}
+	return slices.Clone(r.ID[:])
 }
 
 func dateBytes(date int64) []byte { return u64(uint64(date) ^ 1<<63) }

@@ -124,14 +124,13 @@ func plainList(visible []*Key, q keylist.Query) (ids []ID) {
 			if s.Descending {
 				a, b = b, a
 			}
-			switch s.By {
-			case keylist.ID:
+			if s.By == keylist.ID {
 				return bytes.Compare(a.ID[:], b.ID[:])
-			case keylist.Name:
-				return cmp.Compare(a.Metadata.Name, b.Metadata.Name)
-			default:
-				return cmp.Compare(numberOf(a, s.By), numberOf(b, s.By))
 			}
+			if s.By == keylist.Name {
+				return cmp.Compare(a.Metadata.Name, b.Metadata.Name)
+			}
+			return cmp.Compare(numberOf(a, s.By), numberOf(b, s.By))
 		})
 	}
 	for _, k := range keys {

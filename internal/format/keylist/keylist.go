@@ -80,13 +80,13 @@ func (o Order) Reversed() (reversed Order) {
 // Compare returns a negative number if a comes before b, and a positive one if it comes after b.
 func (o Order) Compare(a, b Row) (c int) {
 	for i := 0; c == 0 && i < len(o); i++ {
-		switch p := o[i].By; p {
-		case ID:
-			c = bytes.Compare(a.ID[:], b.ID[:])
-		case Name:
+		switch p := o[i].By; {
+		case p < Name:
+			c = cmp.Compare(a.Numbers[p], b.Numbers[p])
+		case p == Name:
 			c = strings.Compare(a.Name, b.Name)
 		default:
-			c = cmp.Compare(a.Numbers[p], b.Numbers[p])
+			c = bytes.Compare(a.ID[:], b.ID[:])
 		}
 		if o[i].Descending {
 			c = -c
