@@ -75,9 +75,9 @@ func (i *AccessItem) storeKey() (indexID, []byte) {
 		return indexOfAPIKeys, dbKey(prefixAPIKey, i.APIKey.ID[:])
 	case AccessSessions:
 		return indexOfSessions, knownTokenKey(i.Session.APIKey, i.Session.ID)
-	default:
-		return indexOfSignIns, signInKey(i.SignIn.ID())
+	case AccessRules, AccessIssuers:
 	}
+	return indexOfSignIns, signInKey(i.SignIn.ID())
 }
 
 func descending(n uint64) string { return string(u64(^n)) }
@@ -89,9 +89,9 @@ func (i *AccessItem) position() string {
 		return i.APIKey.Name + "\x00" + string(i.APIKey.ID[:])
 	case AccessSessions:
 		return descending(uint64(i.Session.Expires)) + descending(i.Session.Index) + string(i.Session.ID[:])
-	default:
-		return i.SignIn.Name
+	case AccessRules, AccessIssuers:
 	}
+	return i.SignIn.Name
 }
 
 // teamOf returns the sorted key rings of an API key's roles, each followed by a comma. Only who
@@ -150,7 +150,7 @@ func (i *AccessItem) entries() (entries []accessEntry, counted []string) {
 	case AccessRules:
 		add(groupIssuer, i.SignIn.Rule.Issuer, i.SignIn.Rule.Subject+"\x00"+position)
 		sponsor = cmp.Or(sponsor, k.ID)
-	default:
+	case AccessIssuers, AccessSessions:
 		return entries, counted
 	}
 	if sponsor != (ID{}) {
