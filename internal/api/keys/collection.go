@@ -119,10 +119,17 @@ func (page keyPage) Send(w http.ResponseWriter, status int) {
 		_, err := part.WriteTo(w)
 		return err
 	}
-	metadata := newCollection[keyResource](keyMediaType).withCursor(page.cursor, page.Next).Metadata
-	metadata.CollectionTotal, metadata.TotalCount = page.Len(), page.Total
-	head, _ := json.Marshal(metadata) // it has only strings and numbers
-	fmt.Fprintf(&part, `{"metadata":%s,"resources":[`, head)
+	fmt.Fprintf(&part, `{"metadata":{"collectionType":%q,"collectionTotal":%d`, keyMediaType, page.Len())
+	if page.Total != nil {
+		fmt.Fprintf(&part, `,"totalCount":%d`, *page.Total)
+	}
+	if page.cursor != "" {
+		part.WriteString(`,"cursors":true`)
+	}
+	if page.Next != "" {
+		fmt.Fprintf(&part, `,"nextCursor":%q`, page.Next) // an id or base64, so it needs no escapes
+	}
+	part.WriteString(`},"resources":[`)
 	separator := ""
 	err := page.Each(func(k kms.Key) error {
 		page.yield()
