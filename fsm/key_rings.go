@@ -218,7 +218,8 @@ func (c *UpdateInstance) changeRecord(t *tx) (before, after VaultRecord, err err
 func (s InstanceSettings) withRecord(r *VaultRecord) *InstanceSettings {
 	if r.Kind == KindMount {
 		s.Mounts = append(slices.Clip(s.Mounts), r.Mount())
-	} else if r.Kind == KindKeyRing {
+	}
+	if r.Kind == KindKeyRing {
 		s.KeyRings = append(slices.Clip(s.KeyRings), KeyRing{Name: r.Name})
 		s.WrappingKeys = slices.Concat(s.WrappingKeys, r.wrappingKeys())
 	}
