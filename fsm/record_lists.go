@@ -30,7 +30,8 @@ func recordListBounds(l recordlist.List) (prefix, lower, upper []byte) {
 		prefix = dbKey(prefixRecordUser, l.Parent[:], []byte{l.Kind})
 	case recordlist.Term:
 		prefix = termPrefix(l.Parent, Term(l.Value))
-	default:
+	case recordlist.Created, recordlist.Updated, recordlist.Expiration, recordlist.Attribute, recordlist.State, recordlist.Template,
+		recordlist.Keystore, recordlist.InSync, recordlist.OutOfSync, recordlist.Pending, recordlist.Exposed:
 		prefix = recordListKey(recordListEntry, l)
 	}
 	if upper = prefixEnd(prefix); l.Until != "" {
