@@ -102,14 +102,14 @@ func inMemory[T any](load func(context.Context, route.Request) ([]T, error)) pag
 	}
 }
 
-// v4Page has what all lists have in common. Only the answer to a cursor can lack TotalCount and
-// Last, or have NextCursor.
+// v4Page has what all lists have in common. In the answer to a cursor, Last is empty, and
+// TotalCount is -1 if it is not known.
 type v4Page struct {
-	TotalCount *int   `json:"total_count,omitempty"`
+	TotalCount int    `json:"total_count"`
 	Limit      int    `json:"limit"`
 	Offset     int    `json:"offset"`
 	First      v4Link `json:"first"`
-	Last       v4Link `json:"last,omitzero"`
+	Last       v4Link `json:"last"`
 	Previous   v4Link `json:"previous,omitzero"`
 	Next       v4Link `json:"next,omitzero"`
 	NextCursor string `json:"next_cursor,omitempty"`
@@ -126,9 +126,9 @@ func newV4Page[T any](r route.Request, q listing.Query[T], found listing.Page[T]
 		query.Set(name, fmt.Sprint(value))
 		return v4Link{r.URL.EscapedPath() + "?" + query.Encode()}
 	}
-	page := v4Page{Limit: q.Limit, Offset: q.Offset, NextCursor: found.Next}
+	page := v4Page{TotalCount: -1, Limit: q.Limit, Offset: q.Offset, NextCursor: found.Next}
 	if found.HasTotal {
-		page.TotalCount = &found.Total
+		page.TotalCount = found.Total
 	}
 	if q.Cursor != "" {
 		if page.First = link("cursor", listing.Start); found.Next != "" {
@@ -172,7 +172,7 @@ func v4List[T, Out any](path string, columns []column[T], load pager[T], convert
 // cursorParameter belongs to the lists that can be long.
 var cursorParameter = parameter{"cursor", schema{"type": "string", "maxLength": listing.MaxCursorSize},
 	"In place of offset: start, or next_cursor of the previous answer. The list ends with the page that has no next_cursor. " +
-		"Other pages may be short or empty. Only answers to a cursor can lack total_count and last."}
+		"Other pages may be short or empty. last.href is empty, and total_count is -1 if it is not known."}
 
 // vaultsParameter names the vaults of a list. It is no filter, since the other vaults are not even
 // read.
