@@ -182,15 +182,19 @@ func (s *subject) fillToken(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	officer := new(wire.Session)
+	if err := u.callToken(ctx, "Login", &wire.PINRequest{Session: u.session(), PIN: []byte("officer-pin")}, officer); err != nil {
+		return err
+	}
 	slots := make(chan struct{}, 4) // a node runs so many of these calls for one API key
 	return inParallel(ctx, s.records, func(ctx context.Context, i int) error {
 		slots <- struct{}{}
 		defer func() { <-slots }()
 		id := uuid.New()
 		attributes := ck.Template{ck.CKA_CLASS: ck.Number(ck.CKO_DATA), ck.CKA_TOKEN: ck.Bool(true), ck.CKA_PRIVATE: ck.Bool(false), ck.CKA_LABEL: []byte(recordName(i))}
-		return errorOf(u.callToken(ctx, "CreateObjects", &wire.ObjectsRequest{
-			Session: u.session(), Objects: []*wire.Object{{ID: id[:], Attributes: wire.AttributesOf(attributes)}},
-		}))
+		return u.callToken(ctx, "CreateObjects", &wire.ObjectsRequest{
+			Session: officer, Objects: []*wire.Object{{ID: id[:], Attributes: wire.AttributesOf(attributes)}},
+		}, new(wire.Empty))
 	})
 }
 

@@ -155,16 +155,16 @@ func (u *user) session() *wire.Session {
 	return &wire.Session{Token: id[:]}
 }
 
-func (u *user) callToken(ctx context.Context, method string, in any) (*wire.ObjectList, error) {
-	out := new(wire.ObjectList)
+func (u *user) callToken(ctx context.Context, method string, in, out any) error {
 	ctx = metadata.AppendToOutgoingContext(ctx, "authorization", u.poster.header.Get("Authorization"))
-	return out, u.grpc.Invoke(ctx, "/"+wire.TokensService+"/"+method, in, out)
+	return u.grpc.Invoke(ctx, "/"+wire.TokensService+"/"+method, in, out)
 }
 
 // findObjects makes the call of the PKCS #11 module for C_FindObjects.
 func (u *user) findObjects(want int, template ck.Template) func(context.Context) error {
 	return func(ctx context.Context) error {
-		found, err := u.callToken(ctx, "FindObjects", &wire.FindObjectsRequest{Session: u.session(), Template: wire.AttributesOf(template)})
+		found := new(wire.ObjectList)
+		err := u.callToken(ctx, "FindObjects", &wire.FindObjectsRequest{Session: u.session(), Template: wire.AttributesOf(template)}, found)
 		return checkCount("objects", len(found.Objects), want, err)
 	}
 }
