@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -51,16 +52,25 @@ type roleText struct {
 func (s *Server) newAccessPage(r *request, path, title string, kind fsm.AccessKind, text func(fsm.AccessItem) string) (p *accessPage, err error) {
 	p = &accessPage{Search: strings.TrimSpace(r.URL.Query().Get("q"))}
 	cursor := r.URL.Query().Get("cursor")
-	q := fsm.AccessQuery{Kind: kind, Cursor: cmp.Or(cursor, "start"), Limit: accessRowsPerPage}
+	offset, _ := strconv.Atoi(r.URL.Query().Get("offset")) // without a number, the list begins with the first
+	q := fsm.AccessQuery{Kind: kind}
 	if search := strings.ToLower(p.Search); search != "" {
 		q.Keep = func(i fsm.AccessItem) bool { return strings.Contains(strings.ToLower(text(i)), search) }
 	}
-	if p.list, err = s.Service.ListAccess(r.Context(), r.caller, q); err != nil {
+	exists, err := readPage(cursor, offset, accessRowsPerPage, func(cursor string, limit int) (_ int, _ string, err error) {
+		q.Cursor, q.Limit = cursor, limit
+		p.list, err = s.Service.ListAccess(r.Context(), r.caller, q)
+		return len(p.list.Items), p.list.Next, err
+	})
+	if err != nil {
 		return nil, err
+	}
+	if !exists {
+		p.list.Items = nil
 	}
 	p.pager = pager{
 		Found: when(len(p.list.Items) > 0, theme.Count(uint64(len(p.list.Items)))+" on this page"),
-		First: when(cursor != "", address(path, "q", p.Search)),
+		First: when(cursor != "" || offset > 0, address(path, "q", p.Search)),
 		Next:  when(p.list.Next != "", address(path, "q", p.Search, "cursor", p.list.Next)),
 	}
 	if p.formPage, err = s.newFormPage(r, "access", title); err != nil {

@@ -88,6 +88,9 @@ func TestListOfAPIKeysHasPages(t *testing.T) {
 	p.want(t, "28 API keys", "job-24", "25 on this page")
 	p.wantNot(t, "job-25")
 	b.follow(p, "Next").want(t, "28 API keys", "job-25", "1 on this page")
+	b.get("/ui/api-keys?q=job-&offset=25").want(t, "28 API keys", "job-25", "1 on this page")
+	b.get("/ui/api-keys?offset=-1").want(t, "28 API keys", "25 on this page")
+	b.get("/ui/api-keys?offset=99").wantNot(t, "job-")
 	b.get("/ui/api-keys?cursor=wrong").wantRejected(t, http.StatusBadRequest)
 }
 

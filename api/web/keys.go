@@ -12,6 +12,7 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
 	"tumbler/internal/textfile"
+	"tumbler/internal/service/listing"
 	"tumbler/kms"
 )
 
@@ -98,6 +99,21 @@ type pager struct {
 	Found string // such as "25 keys on this page"
 	First string // URL of the first page; "": this is it
 	Next  string // URL of the next page; "": this is the last one
+}
+
+// readPage calls read for size rows that are offset rows after a cursor. Links have only cursors,
+// but bookmarks may have an offset. It reports false if the list ends before those rows.
+func readPage(cursor string, offset, size int, read func(cursor string, limit int) (rows int, next string, _ error)) (bool, error) {
+	const step = 200
+	for cursor = cmp.Or(cursor, listing.Start); offset > 0; {
+		rows, next, err := read(cursor, min(offset, step))
+		if err != nil || next == "" {
+			return false, err
+		}
+		cursor, offset = next, offset-rows
+	}
+	_, _, err := read(cursor, size)
+	return true, err
 }
 
 // address returns a path with a query. query has names and values, in turns. Empty values are left

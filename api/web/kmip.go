@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"tumbler/api/web/theme"
@@ -157,12 +158,13 @@ func (p *adapterPage) addClients() error {
 func (p *adapterPage) addObjects() error {
 	query, path := p.r.URL.Query(), p.Adapter.URL
 	state, cursor := query.Get("state"), query.Get("cursor")
-	if p.Destroyed = state == "destroyed"; state != "" && !p.Destroyed {
+	offset, err := strconv.Atoi(cmp.Or(query.Get("offset"), "0"))
+	if p.Destroyed = state == "destroyed"; err != nil || offset < 0 || state != "" && !p.Destroyed {
 		return errNoPage
 	}
 	p.Search = when(!p.Destroyed, query.Get("q")) // a name can begin or end with a space
 	p.Filters = []filter{{"Not destroyed", path, !p.Destroyed}, {"Destroyed: " + theme.Count(p.Adapter.Objects.Destroyed), address(path, "state", "destroyed"), p.Destroyed}}
-	found, err := p.findObjects(cmp.Or(cursor, listing.Start))
+	found, err := p.findObjects(cursor, offset)
 	if err != nil {
 		return err
 	}
@@ -177,20 +179,28 @@ func (p *adapterPage) addObjects() error {
 		p.Objects = append(p.Objects, row)
 	}
 	p.pager = pager{when(len(found.Rows) > 0, theme.Sentence(words(len(p.Objects), "object"))+" on this page"),
-		when(cursor != "", address(path, "q", p.Search, "state", state)),
+		when(cursor != "" || offset > 0, address(path, "q", p.Search, "state", state)),
 		when(found.Next != "", address(path, "q", p.Search, "state", state, "cursor", found.Next))}
 	return nil
 }
 
 // findObjects returns the objects of one page. The last one that was created, or destroyed, comes
 // first.
-func (p *adapterPage) findObjects(cursor string) (listing.Page[kmipstore.Object], error) {
-	q := kmipstore.ObjectQuery{Page: kmipstore.Page{Limit: kmipObjectsPerPage}, Name: p.Search,
+func (p *adapterPage) findObjects(cursor string, offset int) (found listing.Page[kmipstore.Object], _ error) {
+	q := kmipstore.ObjectQuery{Name: p.Search,
 		States: []kmipstore.State{kmipstore.PreActive, kmipstore.Active, kmipstore.Deactivated, kmipstore.Compromised}}
 	if p.Destroyed {
 		q.States = []kmipstore.State{kmipstore.Destroyed, kmipstore.DestroyedCompromised}
 	}
-	return p.s.kmip().ObjectPage(p.r.Context(), p.r.caller, p.Adapter.UUID, q, cursor, p.Destroyed)
+	exists, err := readPage(cursor, offset, kmipObjectsPerPage, func(cursor string, limit int) (_ int, _ string, err error) {
+		q.Limit = limit
+		found, err = p.s.kmip().ObjectPage(p.r.Context(), p.r.caller, p.Adapter.UUID, q, cursor, p.Destroyed)
+		return len(found.Rows), found.Next, err
+	})
+	if !exists {
+		found.Rows = nil
+	}
+	return found, err
 }
 
 // adapterURL returns the URL of the page from which a form about an adapter was sent.

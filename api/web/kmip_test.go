@@ -146,6 +146,9 @@ func TestKMIPObjectsAreListed(t *testing.T) {
 	}
 	b.follow(p, "Next").want(t, "orders has one object", "One object on this page", ">key-0<")
 	b.get(p.path+"&cursor="+listing.JoinCursor("-0", "~", "0", "")).want(t, "orders has one object", "There are no more objects")
+	b.get(p.path+"&offset=25").want(t, "orders has one object", "One object on this page", ">key-0<")
+	b.get(p.path+"&offset=26").want(t, "orders has one object", "There are no more objects")
+	b.get(a.path+"?offset=-1").wantRejected(t, http.StatusNotFound)
 	b.get(a.path+"?cursor=1").wantRejected(t, http.StatusBadRequest)
 	b.get("/ui/kmip").want(t, "One KMIP adapter", ">kmip-root</a>", `"Objects">1<`, `"Destroyed">26<`, "serves KMIP at <code>kms.example:5696")
 }
