@@ -11,8 +11,8 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/api/web/theme"
-	"tumbler/internal/textfile"
 	"tumbler/internal/service/listing"
+	"tumbler/internal/textfile"
 	"tumbler/kms"
 )
 

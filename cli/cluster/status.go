@@ -104,9 +104,6 @@ func (r report) printCluster(w io.Writer) {
 	command.PrintLine(w, "CLUSTER")
 	command.PrintFields(w, "Cluster", c.ID, "Incarnation", c.Incarnation, "Instance", c.Instance, "Feature level", c.FeatureLevel)
 	r.printMarginAndUpgrade(w)
-	if b := c.IndexBuild; b != nil && len(b.Missing) > 0 {
-		command.PrintFields(w, "Indexes", fmt.Sprintf("%d to build; %s: %s records done", len(b.Missing), b.Missing[0], command.FormatCount(b.Records)))
-	}
 	if c.Initialized {
 		first, second := command.SplitPattern(c.CurrentPattern)
 		command.PrintFields(w, "Current pattern", first)
@@ -181,6 +178,8 @@ func (r report) printMarginAndUpgrade(w io.Writer) {
 	}
 	if r.Upgrade.State == upgradeInProgress || r.Upgrade.State == upgradeAwaitsFinalize {
 		command.PrintFields(w, "Upgrade", strings.ReplaceAll(r.Upgrade.State, "_", " ")+": see `tumbler cluster upgrade status`")
+	} else if b := r.Cluster.IndexBuild; b != nil && len(b.Missing) > 0 {
+		command.PrintFields(w, "Indexes", fmt.Sprintf("%d to build; %s: %s records done", len(b.Missing), b.Missing[0], command.FormatCount(b.Records)))
 	}
 }
 

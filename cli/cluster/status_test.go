@@ -53,6 +53,14 @@ func TestAHealthyStatusHasTwelveLines(t *testing.T) {
 	require.NotContains(t, out.String(), "none yet", "these nodes have not read their directories")
 }
 
+func TestAHealthyStatusShowsTheBuildOfIndexes(t *testing.T) {
+	r := reportOf("OOR")
+	r.Cluster.IndexBuild = &client.IndexBuild{Missing: []string{"keys", "sessions"}, Records: 1024}
+	var out strings.Builder
+	r.printShort(&out)
+	require.Contains(t, out.String(), "2 to build; keys: 1,024 records done")
+}
+
 func TestSettingsFromALyingNodeNameNoFileAndNoCommand(t *testing.T) {
 	var out strings.Builder
 	nodesettings.Write(&out, nodesettings.Of(client.Status{Settings: []client.Setting{

@@ -90,7 +90,8 @@ func (s *Service) SetKeyRingLimits(ctx context.Context, caller Caller, name stri
 		case !c.hasSettingsRecords():
 			return UpgradeNotFinal("a key ring can have limits")
 		case len(missing) > 0 && before.Limits.MaxKeys == 0 && after.Limits.MaxKeys != 0: // each new key would count all others
-			return ErrTooEarly.WithDetail("the cluster is still counting its keys after the upgrade: set maxKeys in a few minutes")
+			return ErrTooEarly.WithDetail("the cluster is still counting its keys after the upgrade: " +
+				"set maxKeys when `tumbler cluster status` shows no more indexes to build")
 		}
 		return c.putKeyRing(u, after)
 	})

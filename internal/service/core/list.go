@@ -217,7 +217,8 @@ func (c *call) openListCursor(o ListOptions) (after *keylist.Row, _ error) {
 	}
 	position, err := cursors.decrypt(o.Cursor)
 	if err != nil {
-		return nil, ErrBadQuery.WithDetail("cursor: it does not belong to this list; give cursor=%s to get the first page", FirstCursor)
+		return nil, ErrBadQuery.WithDetail("cursor: it is not of this list, or a rotation of the master key has ended it; "+
+			"give cursor=%s to get the first page", FirstCursor)
 	}
 	after = new(keylist.Row)
 	position = position[copy(after.ID[:], position):]
