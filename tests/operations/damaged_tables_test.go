@@ -93,7 +93,7 @@ func TestANodeFindsDamageAndStopsWhenTheOthersCanServe(t *testing.T) {
 	cutLogs(c, keys)
 	c.Kill(1, 2)
 	changeTables(t, c.Node(1).DataDir(), func(table []byte) {
-		if bytes.Contains(table, []byte("default\x00\x01key-")) { // the index, which only a search reads
+		if bytes.Contains(table, []byte("f\x01default\x00\x01key-")) { // the index of names, which no start reads
 			table[10] ^= 1
 		}
 	})
