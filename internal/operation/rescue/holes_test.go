@@ -157,7 +157,7 @@ func (l layered) check(t *testing.T, saved rescue.State, others ...*rescue.Unpac
 	}
 	view, original := must(state.View()), l.View()
 	defer view.Close()
-	want := original.Cluster()
+	want, settings := original.Cluster(), original.InstanceSettings().Revision
 	original.Close()
 	require.Equal(t, []any{want.ID, want.Pattern}, []any{view.Cluster().ID, view.Cluster().Pattern})
 
@@ -189,8 +189,11 @@ func (l layered) check(t *testing.T, saved rescue.State, others ...*rescue.Unpac
 
 	// A cluster with these records, and with the units of the history, rotates its master key.
 	restored, records := newHistory(t), recordsIn(t, state)
-	if !strings.Contains(records["g"], "newer") {
+	if view.InstanceSettings().Revision != settings {
 		require.Contains(t, problems, "policies")
+	}
+	if _, err := view.KeyRing("newer"); err != nil {
+		require.Contains(t, problems, "key rings")
 	}
 	if records["C"+string(make([]byte, 32))] == "" {
 		require.Contains(t, problems, "revocations of certificates")

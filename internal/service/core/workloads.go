@@ -138,7 +138,7 @@ func (c *call) onlyRuleFor(chain []*x509.Certificate) (name string, err error) {
 		err := c.view.RulesOfIssuer(issuer.Name, client.Subjects(), func(r fsm.SignInRecord) error {
 			if _, mismatch := client.Match(r.Rule); mismatch == nil {
 				if name != "" {
-					return ErrSignInRefused.WithDetail("several sign-in rules accept the client certificate: name one")
+					return ErrSignInRefused.WithDetail("at least 2 sign-in rules accept the client certificate: name one")
 				}
 				name = r.Name
 			}
