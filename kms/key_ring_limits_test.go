@@ -175,6 +175,7 @@ func TestKeyRingsAndMountsOfEarlierLevelsKeepWorking(t *testing.T) {
 
 func TestAKeyRingCostsTheSameAtTheLimit(t *testing.T) {
 	level.CI(t)
+	level.WithoutRace(t) // it makes pools drop items, which changes the allocations
 	c, ctx := newTestService(t), t.Context()
 	s, key, rings := c.service, c.mustCreateIn("shop"), 1
 	team := c.signInWith(fsm.Grant{Role: "Manager", KeyRing: "shop"})

@@ -10,6 +10,7 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/level"
 )
 
 // bytesAllocatedBy returns the least memory that a call allocates after the state has changed.
@@ -28,6 +29,7 @@ func (c *testService) bytesAllocatedBy(call func() error) float64 {
 }
 
 func TestCallsCostTheSameWithManyVersionsAndRegistrations(t *testing.T) {
+	level.WithoutRace(t) // it makes pools drop items, which changes the allocations
 	c, ctx := newTestService(t), t.Context()
 	c.service = c.node.NewKMS(kms.Config{Auditor: c.auditLog, OmitsRegistrations: true})
 	measure := func(versions, registrations int) map[string]float64 {

@@ -20,6 +20,7 @@ import (
 	"tumbler/internal/service/route"
 	"tumbler/kms"
 	o "tumbler/orchestrator"
+	"tumbler/tests/fixtures/level"
 )
 
 func (f *fixture) request(query string) route.Request {
@@ -133,6 +134,7 @@ func TestListsEqualAPlainScanBeforeDuringAndAfterTheUpgrade(t *testing.T) {
 }
 
 func TestAPageCostsTheSameWithTenTimesTheKeys(t *testing.T) {
+	level.WithoutRace(t) // it makes pools drop items, which changes the allocations
 	f := newFixture(t, 0, 1)
 	f.moments = 1_000_000
 	f.addKeys(100)
