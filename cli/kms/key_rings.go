@@ -116,14 +116,17 @@ func listKeyRings(ctx context.Context, i *command.Invocation, kms *client.KMS) e
 		return err
 	}
 	return i.PrintResult(map[string]any{"key_rings": rings}, func(w io.Writer) {
-		head, columns := []string{"KEY RING", "CREATED", "BY", "CALLS/S PER NODE", "KEYS"}, 3
-		if slices.ContainsFunc(rings, func(r client.KeyRing) bool { return r.Limits != client.KeyRingLimits{} }) {
-			columns = len(head)
+		t := command.NewTable("KEY RING", "CREATED", "BY")
+		hasLimits := slices.ContainsFunc(rings, func(r client.KeyRing) bool { return r.Limits != client.KeyRingLimits{} })
+		if hasLimits { // a line has no room for both the limits and the creator
+			t = command.NewTable("KEY RING", "CREATED", "CALLS/S PER NODE", "KEYS")
 		}
-		t := command.NewTable(head[:columns]...)
 		for _, r := range rings {
-			rate, keys := formatLimits(r.Limits)
-			t.AddRow([]any{r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy), rate, keys}[:columns]...)
+			if rate, keys := formatLimits(r.Limits); hasLimits {
+				t.AddRow(r.ID, formatDate(r.CreationDate), rate, keys)
+			} else {
+				t.AddRow(r.ID, formatDate(r.CreationDate), command.DashIfEmpty(r.CreatedBy))
+			}
 		}
 		t.Print(w)
 		paging.PrintRest(w, "key ring", offset, len(rings), total)
