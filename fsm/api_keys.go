@@ -144,8 +144,12 @@ func (t *tx) checkAPIKeys(digests []Digest) error {
 	}
 	all, err := getRecords[APIKeyRecord](t.from, dbKey(prefixAPIKey))
 	isMissing := len(digests) == 0 && len(all) > 0
+	isStored := make(map[Digest]bool, len(all))
+	for _, r := range all {
+		isStored[r.Digest()] = true
+	}
 	for _, digest := range digests {
-		isMissing = isMissing || !slices.ContainsFunc(all, func(r APIKeyRecord) bool { return r.Digest() == digest })
+		isMissing = isMissing || !isStored[digest]
 	}
 	if err == nil && isMissing {
 		err = ErrInvalid.with("the proposing node has other API keys than the state")

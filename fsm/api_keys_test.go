@@ -7,8 +7,10 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/stretchr/testify/require"
 
 	"tumbler/cryptounit/order"
+	"tumbler/tests/fixtures/level"
 )
 
 // testStore is a bootstrapped store without crypto units.
@@ -142,4 +144,20 @@ func TestCommandsBeforeBootstrapAreRejected(t *testing.T) {
 	s.expect(ErrNotBootstrapped, &CreateAPIKey{APIKey: APIKeyRecord{ID: ID{1}, Grants: []Grant{{Role: "Manager"}}, Hash: [32]byte{2}}})
 	s.expect(ErrInvalid, &Bootstrap{Cluster: ID{1}})
 	s.expect(nil, &Bootstrap{Cluster: ID{1}, Instance: ID{2}, Incarnation: 1, FeatureLevel: 1})
+}
+
+func TestAComparisonHashesEachAPIKeyOnce(t *testing.T) {
+	level.WithoutRace(t)
+	w := newInitializedCluster(t, 0)
+	var digests []Digest
+	for n := range byte(100) {
+		k := APIKeyRecord{ID: ID{5, n}, Grants: []Grant{{Role: "Reader"}}, Hash: [32]byte{5}}
+		w.mustPropose(&CreateAPIKey{APIKey: k})
+		digests = append(digests, k.Digest())
+	}
+	state := &tx{from: w.store.db}
+	allocations := func(some []Digest) float64 {
+		return testing.AllocsPerRun(5, func() { require.NoError(t, state.checkAPIKeys(some)) })
+	}
+	require.Less(t, allocations(digests), 2*allocations(digests[:1]))
 }
