@@ -47,12 +47,18 @@ func (c *CreateKey) found() FoundKey {
 // Lacks reports whether the state has never had found key material. It has had a purged key, and
 // every version of a destroyed managed key.
 func (v *View) Lacks(f FoundKey, versionsOf VersionsOf) (bool, error) {
-	return lacks(v.snap.get(), f, versionsOf)
+	k, err := v.keyRecord(f.ID) // from the cache, since callers ask for each version of a key
+	return lacksWithKey(v.snap.get(), f, versionsOf, &k, err)
 }
 
 func lacks(from reader, f FoundKey, versionsOf VersionsOf) (bool, error) {
 	var k Key
 	err := getRecord(from, dbKey(prefixKey, f.ID[:]), &k)
+	return lacksWithKey(from, f, versionsOf, &k, err)
+}
+
+// lacksWithKey does the work of Lacks. k and err are the result of reading the key f.ID.
+func lacksWithKey(from reader, f FoundKey, versionsOf VersionsOf, k *Key, err error) (bool, error) {
 	switch {
 	case err != nil && !errors.Is(err, ErrNotFound):
 		return false, err

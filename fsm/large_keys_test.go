@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"tumbler/tests/fixtures/level"
 )
 
 func TestEachViewShowsItsOwnLargeRecord(t *testing.T) {
@@ -29,4 +31,20 @@ func TestLargeRecordsTakeLimitedMemory(t *testing.T) {
 		require.NotNil(t, cache.largeKey(ID{n}, 1))
 	}
 	require.Len(t, cache.large.byID, maxLargeKeyBytes/len(value))
+}
+
+func TestARescueDoesNotDecodeAKeyForEachVersion(t *testing.T) {
+	level.WithoutRace(t)
+	const versions = 100 // to decode one takes an allocation for By
+	w, id := newInitializedCluster(t, 1), ID{1}
+	for n := range byte(versions) {
+		w.mustPropose(&AddKeyVersion{Key: id, Version: ID{1, n}, Material: w.material(id), By: "an operator"})
+	}
+	v := viewOf(t, w.store)
+	own, other := &must(v.Key(id)).Versions[versions], &KeyVersion{ID: ID{2}}
+	require.Less(t, testing.AllocsPerRun(20, func() {
+		require.False(t, must(v.Lacks(FoundKey{ID: id, version: own}, nil)))
+		require.True(t, must(v.Lacks(FoundKey{ID: id, version: other}, nil)))
+		require.False(t, must(v.IsPurged(id)))
+	}), float64(versions))
 }

@@ -262,8 +262,7 @@ func (v *View) Key(id ID) (Key, error) {
 
 // IsPurged reports whether a purged key had this id, so that no new key can have it.
 func (v *View) IsPurged(id ID) (bool, error) {
-	var k Key
-	if err := getRecord(v.snap.get(), dbKey(prefixKey, id[:]), &k); !errors.Is(err, ErrNotFound) {
+	if k, err := v.keyRecord(id); !errors.Is(err, ErrNotFound) {
 		return k.Purged, err
 	}
 	return false, nil
