@@ -46,6 +46,7 @@ type orchestratorMove struct {
 	to  *client.KMS
 
 	hasRoles map[string]bool // by key ring; nil until hasOwnRoles has read the API keys
+	hasRing  map[string]bool // nil until ensureKeyRing has read the key rings
 	here     map[shelf][]client.Entry
 	isLocked map[string]bool   // by the id here, see blueprint.isLocked
 	vaultIDs map[string]string // of the copies, by the old ids
@@ -300,6 +301,26 @@ func (m *orchestratorMove) copyVault(ctx context.Context, b blueprint[client.Vau
 	return err
 }
 
+// ensureKeyRing creates a key ring unless the cluster has it. It lists the key rings only once.
+func (m *orchestratorMove) ensureKeyRing(ctx context.Context, ring string) error {
+	if m.hasRing == nil {
+		rings, err := m.to.KeyRings(ctx)
+		if err != nil {
+			return err
+		}
+		m.hasRing = map[string]bool{}
+		for _, r := range rings {
+			m.hasRing[r.ID] = true
+		}
+	}
+	if m.hasRing[ring] {
+		return nil
+	}
+	err := m.to.CreateKeyRing(ctx, ring)
+	m.hasRing[ring] = err == nil
+	return err
+}
+
 func (m *orchestratorMove) copyKeystore(ctx context.Context, b blueprint[client.KeystoreFields]) error {
 	var obstacle error
 	isInternal, ring := b.fields.Variant == client.VariantInternal, b.fields.KeyRing
@@ -312,13 +333,12 @@ func (m *orchestratorMove) copyKeystore(ctx context.Context, b blueprint[client.
 		b.addDetail("it was here already, with its roles")
 	}
 	_, err := m.copyRecord(b.asset, b.vault, cmp.Or(m.doubts[m.vaultIDs[b.vault]], obstacle), func(vault client.Reference) (string, error) {
-		rings, err := m.to.KeyRings(ctx)
-		if err == nil && isInternal && !slices.ContainsFunc(rings, func(r client.KeyRing) bool { return r.ID == ring }) {
-			err = m.to.CreateKeyRing(ctx, ring)
+		if isInternal {
+			if err := m.ensureKeyRing(ctx, ring); err != nil {
+				return "", err
+			}
 		}
-		if b.fields.Vault = vault; err != nil {
-			return "", err
-		}
+		b.fields.Vault = vault
 		made, err := m.to.Keystores().Create(ctx, b.fields, client.ChangeOptions{})
 		return made.ID, err
 	})

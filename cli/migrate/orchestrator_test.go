@@ -2,14 +2,20 @@ package migrate
 
 import (
 	"encoding/json"
+	"encoding/pem"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"unicode/utf8"
+
+	"github.com/stretchr/testify/require"
 
 	"tumbler/api/client"
 )
@@ -94,4 +100,29 @@ func TestALongDescriptionKeepsTheMarkOfACopy(t *testing.T) {
 	if utf8.RuneCountInString(got) != 200 || !strings.HasSuffix(got, copyMark("id")) || strings.Contains(got, "\n") {
 		t.Errorf("the description is %q", got)
 	}
+}
+
+func TestKeystoresShareOneListOfKeyRings(t *testing.T) {
+	var lists, creations atomic.Int32
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasSuffix(r.URL.Path, "/key_rings") {
+			lists.Add(1)
+		} else if strings.Contains(r.URL.Path, "/key_rings/") {
+			creations.Add(1)
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(fields{"access_token": "a", "expires_in": 600, "resources": []fields{{"id": "shop"}}})
+	}))
+	defer server.Close()
+	ca := filepath.Join(t.TempDir(), "ca.pem")
+	require.NoError(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+	kms, err := client.NewKMS(client.KMSConfig{APIKey: "a", Instance: "a", Config: client.Config{Addresses: []string{server.URL}, CAFile: ca}})
+	require.NoError(t, err)
+	defer kms.Close()
+	m := &orchestratorMove{to: kms}
+	for _, ring := range []string{"shop", "bank", "bank"} {
+		require.NoError(t, m.ensureKeyRing(t.Context(), ring))
+	}
+	require.EqualValues(t, 1, lists.Load())
+	require.EqualValues(t, 1, creations.Load())
 }
