@@ -11,6 +11,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/cryptounit/mechanism"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 	"tumbler/kms"
 )
 
@@ -77,7 +78,7 @@ func (s *Service) CheckPolicy(ctx context.Context, caller kms.Caller, choice kms
 	err = s.do(ctx, caller, kms.ActionCheckMechanisms, func(c *call) error {
 		policy, err := choice.Policy()
 		if err == nil {
-			r, err = c.stoppedKeys(policy)
+			r, err = c.stoppedKeys(ctx, policy)
 		}
 		now = c.Now()
 		return err
@@ -102,7 +103,7 @@ func (s *Service) CheckPolicy(ctx context.Context, caller kms.Caller, choice kms
 }
 
 // stoppedKeys returns the part of a report that is about keys.
-func (c *call) stoppedKeys(policy mechanism.Policy) (r PolicyReport, err error) {
+func (c *call) stoppedKeys(ctx context.Context, policy mechanism.Policy) (r PolicyReport, err error) {
 	tokens, err := c.View().VaultRecords(fsm.KindToken, fsm.ID{})
 	if err != nil {
 		return r, err
@@ -111,7 +112,7 @@ func (c *call) stoppedKeys(policy mechanism.Policy) (r PolicyReport, err error) 
 	for _, id := range tokens {
 		t, err := tokenKind.Load(c.Call, id)
 		if err == nil {
-			err = c.addStoppedKeys(&r, t, policy, deadline)
+			err = c.addStoppedKeys(ctx, &r, t, policy, deadline)
 		}
 		if err != nil && !errors.Is(err, fsm.ErrNotFound) { // the view may have changed meanwhile
 			return r, err
@@ -120,13 +121,16 @@ func (c *call) stoppedKeys(policy mechanism.Policy) (r PolicyReport, err error) 
 	return r, nil
 }
 
-func (c *call) addStoppedKeys(r *PolicyReport, t *token, policy mechanism.Policy, deadline time.Time) error {
+func (c *call) addStoppedKeys(ctx context.Context, r *PolicyReport, t *token, policy mechanism.Policy, deadline time.Time) error {
 	isStopped := func(key ck.Template) bool { return policy.EffectOnKey(key) != "" }
 	ids, err := c.View().VaultRecords(fsm.KindObject, t.ID)
 	for i, id := range ids {
 		if time.Now().After(deadline) {
 			r.UnreadObjects += len(ids) - i
 			break
+		}
+		if err := fair.Yield(ctx); err != nil {
+			return err
 		}
 		if !c.mayMatch(id, isStopped) {
 			continue
