@@ -75,7 +75,7 @@ var recordKinds = [math.MaxUint8 + 1]kindRow{
 		rescue: onlyIfSure, admits: "KMIP client", idCanReturn: true, isReadOften: true},
 	KindKMIPObject: {name: "KMIP object", level: KMIPLevel, parent: KindKMIPAdapter,
 		naming: nameEndsWithID, hasValidFields: isValidKMIPObject, isDestroyed: hasNoTerms,
-		newKeys: countNewKMIPObject},
+		newKeys: countNewKMIPObject, places: recordlist.OfKMIPObject},
 
 	// Package kms, and key_rings.go. Roles name a key ring, so its record gives access.
 	KindKeyRing: {name: "key ring", level: IndexLevel, rescue: onlyIfSure, isSetting: true},

@@ -3,8 +3,11 @@ package recordlist
 import (
 	"encoding/binary"
 	"slices"
+	"time"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"tumbler/internal/format/ttlv"
 )
 
 // Place says that a record is in a list.
@@ -143,6 +146,54 @@ func OfObject(body []byte) (places []Place) {
 	private := attributes[ckaPrivate]
 	for _, value := range AttributeValues(attributes, len(private) != 1 || private[0] == 0) {
 		places = append(places, Place{By: Attribute, Value: value})
+	}
+	return places
+}
+
+// kmipObject has fields of the body of a KMIP object.
+type kmipObject struct {
+	Attributes []byte `cbor:"3,keyasint"`
+	Updated    change `cbor:"5,keyasint"`
+	Destroyed  change `cbor:"6,keyasint"`
+}
+
+// states returns the state at the object's last change, and those that its dates bring later.
+func (o kmipObject) states() []uint32 {
+	const preActive, active, deactivated, compromised = 1, 2, 3, 4
+	template, err := ttlv.Decode(o.Attributes)
+	if err != nil || o.Destroyed.At != 0 {
+		return nil
+	}
+	stateAfter := map[string]uint32{"Activation Date": active, "Deactivation Date": deactivated, "Compromise Date": compromised}
+	states, reached := []uint32{preActive}, uint32(preActive)
+	for _, a := range template.Items {
+		state := stateAfter[a.Field(ttlv.AttributeName).Text()]
+		if state == 0 || slices.Contains(states, state) {
+			continue
+		}
+		states = append(states, state)
+		if state == compromised || a.Field(ttlv.AttributeValue).Int() <= time.Unix(0, o.Updated.At).Unix() {
+			reached = max(reached, state)
+		}
+	}
+	return slices.DeleteFunc(states, func(state uint32) bool { return state < reached })
+}
+
+// KMIPState returns the value of the list of the KMIP objects that can have a state (KMIP 1.4,
+// section 3.22). The list with the value zero has the objects that are in several of those lists.
+func KMIPState(state uint32) Value {
+	value := Value{1}
+	binary.BigEndian.PutUint32(value[1:], state)
+	return value
+}
+
+// OfKMIPObject returns the places of a KMIP object with this body. A destroyed object has none.
+func OfKMIPObject(body []byte) (places []Place) {
+	for _, state := range peek[kmipObject](body).states() {
+		places = append(places, Place{By: Attribute, Value: KMIPState(state)})
+	}
+	if len(places) > 1 {
+		places = append(places, Place{By: Attribute})
 	}
 	return places
 }

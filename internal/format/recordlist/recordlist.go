@@ -32,7 +32,7 @@ const (
 
 // These lists are sorted by name.
 const (
-	Attribute By = 6  // the PKCS #11 objects with a value of an attribute: see AttributeValues
+	Attribute By = 6  // the objects with a value of an attribute: see AttributeValues, KMIPState
 	State     By = 7  // the managed keys whose version in use has a state. The value is its Digest
 	Template  By = 8  // the managed keys of a template. The value is its id
 	Keystore  By = 9  // the managed keys that have a copy in a keystore. The value is its id

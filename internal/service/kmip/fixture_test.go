@@ -34,9 +34,11 @@ type fixture struct {
 }
 
 // newFixture makes the test parallel. The adapter has the name "first".
-func newFixture(t *testing.T) fixture {
+func newFixture(t *testing.T) fixture { return newFixtureWith(t, testcluster.Options{}) }
+
+func newFixtureWith(t *testing.T, options testcluster.Options) fixture {
 	t.Parallel()
-	c := testcluster.New(t, testcluster.Options{})
+	c := testcluster.New(t, options)
 	f := fixture{t: t, cluster: c, node: c.Nodes[0], ahead: new(atomic.Int64), audit: new(testcluster.LastEvent), minor: store.LatestMinor, room: 1 << 20}
 	c.RunAhead(f.ahead)
 	f.keys = f.node.NewKMS(kms.Config{Auditor: f.audit, RetryTimeout: time.Minute})

@@ -2,12 +2,15 @@ package kmip
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"tumbler/fsm"
 	"tumbler/internal/fair"
+	"tumbler/internal/format/recordlist"
 	"tumbler/internal/format/ttlv"
 	"tumbler/kms"
 )
@@ -18,10 +21,7 @@ const maxLocated = 10_000
 
 // search is what a Locate asks for.
 type search struct {
-	filter attributes
-	terms  []fsm.Term
-	// isIndexed reports whether every object with the terms matches.
-	isIndexed     bool
+	filter        attributes
 	offset, limit int // limit 0: all
 }
 
@@ -47,11 +47,6 @@ func parseSearch(payload ttlv.Item) (s search, err error) {
 	} else if !member.IsAbsent() {
 		return s, ErrUnsupported.WithDetail("groups have no default member")
 	}
-	s.terms = s.filter.terms()
-	s.isIndexed = !slices.ContainsFunc(s.filter, func(a attribute) bool {
-		_, hasTerm := a.term()
-		return !hasTerm || a.value.Type == ttlv.TypeStructure
-	})
 	if s.offset, s.limit = int(payload.Field(ttlv.OffsetItems).Int()), int(payload.Field(ttlv.MaximumItems).Int()); s.offset < 0 || s.limit < 0 {
 		return s, kms.ErrInvalidField.WithDetail("%v and %v cannot be negative", ttlv.OffsetItems, ttlv.MaximumItems)
 	}
@@ -85,12 +80,9 @@ func (c *call) locate() error {
 }
 
 func (c *call) find(s search) (found []ttlv.Item, err error) {
-	view := c.View().Clone() // an authentication can replace the call's view
-	defer view.Close()
 	skip := s.offset
-	visit := func(id fsm.ID) (bool, error) {
-		isMatch, err := true, fair.Yield(c.ctx)
-		if err == nil && (skip == 0 || !s.isIndexed) {
+	visit := func(id fsm.ID, isMatch bool) (_ bool, err error) {
+		if skip == 0 || !isMatch { // the index alone may skip an object, but never return it
 			isMatch, err = c.matches(id, s.filter)
 		}
 		switch {
@@ -104,16 +96,92 @@ func (c *call) find(s search) (found []ttlv.Item, err error) {
 		}
 		return s.limit == 0 || len(found) < s.limit, err
 	}
-	switch id := s.filter.value(nameID); {
-	case !id.IsAbsent():
+	if id := s.filter.value(nameID); id.IsAbsent() {
+		err = c.eachCandidate(s.filter, visit)
+	} else {
 		parsed, _ := kms.ParseID(id.Text())
-		_, err = visit(parsed)
-	case len(s.terms) > 0:
-		err = view.RecordsWithTerms(c.adapter.ID, s.terms, visit)
-	default:
-		err = eachLiveObject(view, c.adapter.ID, visit)
+		_, err = visit(parsed, false)
 	}
 	return found, err
+}
+
+// eachCandidate calls visit for each object that the indexes propose, the newest first, until visit
+// returns false or an error. isMatch is false if only the object's record can decide.
+func (c *call) eachCandidate(filter attributes, visit func(id fsm.ID, isMatch bool) (bool, error)) error {
+	view := c.View().Clone() // an authentication can replace the call's view
+	defer view.Close()
+	live := recordlist.List{Parent: c.adapter.ID, Kind: uint8(fsm.KindKMIPObject), By: recordlist.Name, Until: destroyedMark}
+	if date := filter.value(nameInitialDate); !date.IsAbsent() {
+		first, last := filter.dateRange(nameInitialDate, date)
+		live.From, live.Until = createdBefore(min(last, lastSecond)+1), createdBefore(first)
+	}
+	lists, isExact := candidateLists(live, filter, view.HasRecordLists())
+	scheduled, nextScheduled := live, recordlist.End // the objects whose state depends on the time
+	if isExact && filter.has(nameState) {
+		scheduled.By, nextScheduled = recordlist.Attribute, ""
+	}
+	err := view.SeekRecords(func(seeker recordlist.Seeker) error {
+		return recordlist.Join(fairSeeker{seeker, c.ctx}, lists, live.From, func(e recordlist.Entry) (bool, error) {
+			if nextScheduled < e.Position {
+				next, err := seeker.From(scheduled, e.Position)
+				if err != nil {
+					return false, err
+				}
+				nextScheduled = cmp.Or(next.Position, recordlist.End)
+			}
+			return visit(e.ID, isExact && e.Position != nextScheduled)
+		})
+	})
+	if errors.Is(err, context.DeadlineExceeded) {
+		return kms.ErrUnavailable.WithDetail("the search took too long: narrow it with a Name, an Object Group or a range of two Initial Dates")
+	}
+	return err
+}
+
+// candidateLists returns parts of the list live, of which each has all objects that match. isExact
+// reports whether the lists cover the whole filter.
+func candidateLists(live recordlist.List, filter attributes, hasStates bool) (lists []recordlist.List, isExact bool) {
+	isExact = true
+	for _, a := range filter {
+		list := live
+		switch term, hasTerm := a.term(); {
+		case hasTerm:
+			list.By, list.Value = recordlist.Term, recordlist.Value(term)
+			isExact = isExact && a.value.Type != ttlv.TypeStructure
+		case a.name == nameState && hasStates:
+			list.By, list.Value = recordlist.Attribute, recordlist.KMIPState(a.value.Enum())
+		case a.name != nameInitialDate: // which the bounds of live cover
+			isExact = false
+		}
+		if list != live && !slices.Contains(lists, list) {
+			lists = append(lists, list)
+		}
+	}
+	if len(lists) == 0 {
+		lists = append(lists, live)
+	}
+	return lists, isExact
+}
+
+// lastSecond is a Unix time in the year 2255. Much later ones do not fit into fsm.Time.
+const lastSecond = 9_000_000_000
+
+// createdBefore returns the position from which the live objects are older than a Unix time.
+func createdBefore(second int64) string {
+	return liveName(fsm.TimeOf(time.Unix(min(max(second, 1), lastSecond), 0)) - 1)
+}
+
+// fairSeeker yields before each seek, since a join can take many of them to find one object.
+type fairSeeker struct {
+	recordlist.Seeker
+	ctx context.Context
+}
+
+func (s fairSeeker) From(list recordlist.List, position string) (recordlist.Entry, error) {
+	if err := fair.Yield(s.ctx); err != nil {
+		return recordlist.Entry{}, err
+	}
+	return s.Seeker.From(list, position)
 }
 
 // matches compares the authentic record of an object with a filter. The index has no tags, so it
@@ -141,15 +209,21 @@ func fits(a attribute, wanted ttlv.Item, filter attributes) bool {
 	case a.name == nameUsageMask:
 		return a.value.Enum()&wanted.Enum() == wanted.Enum()
 	case definitions[a.name].holds == ttlv.TypeDate:
-		first, last := wanted.Int(), wanted.Int()
-		for _, other := range filter {
-			if other.name == a.name {
-				first, last = min(first, other.value.Int()), max(last, other.value.Int())
-			}
-		}
+		first, last := filter.dateRange(a.name, wanted)
 		return first <= a.value.Int() && a.value.Int() <= last
 	}
 	return contains(a.value, wanted)
+}
+
+// dateRange returns the first and last of the dates with a name, given one of them.
+func (all attributes) dateRange(name string, one ttlv.Item) (first, last int64) {
+	first, last = one.Int(), one.Int()
+	for _, other := range all {
+		if other.name == name {
+			first, last = min(first, other.value.Int()), max(last, other.value.Int())
+		}
+	}
+	return first, last
 }
 
 // contains reports whether an item equals part. A structure may have further fields.

@@ -123,6 +123,7 @@ func (o *object) hasReached(name string, now time.Time) bool {
 }
 
 // state follows from the dates, so no node has to act when one of them comes.
+// recordlist.OfKMIPObject must agree with it.
 func (o *object) state(now time.Time) State {
 	switch isCompromised := o.attributes.has(nameCompromiseDate); {
 	case o.isDestroyed() && isCompromised:
@@ -153,6 +154,8 @@ const destroyedMark = "~"
 
 func destroyedName(at fsm.Time) string { return fmt.Sprintf("%s%016x", destroyedMark, uint64(at)) }
 
+func liveName(created fsm.Time) string { return fmt.Sprintf("%016x", math.MaxInt64-uint64(created)) }
+
 // eachLiveObject calls visit for each object of an adapter that is not destroyed, the newest first,
 // until visit returns false or an error.
 func eachLiveObject(view *fsm.View, adapter fsm.ID, visit func(fsm.ID) (bool, error)) error {
@@ -171,7 +174,7 @@ func (o *object) Next() fsm.VaultRecord {
 	if o.isDestroyed() {
 		o.Name, o.Terms = destroyedName(o.Content.Destroyed.At)+o.id(), nil
 	} else {
-		o.Name, o.Terms = fmt.Sprintf("%016x%s", math.MaxInt64-uint64(o.Content.Created.At), o.id()), o.attributes.terms()
+		o.Name, o.Terms = liveName(o.Content.Created.At)+o.id(), o.attributes.terms()
 	}
 	return o.Record.Next()
 }

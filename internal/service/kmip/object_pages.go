@@ -13,8 +13,7 @@ import (
 	"tumbler/kms"
 )
 
-// The names of records tell these two groups apart. No index has the state itself, since it changes
-// with the time.
+// The names of records tell these two groups apart.
 var (
 	liveStates      = []State{PreActive, Active, Deactivated, Compromised}
 	destroyedStates = []State{Destroyed, DestroyedCompromised}
