@@ -17,6 +17,9 @@ func TestEachProtocolHasItsAnswerToTheLimitsOfAKeyRing(t *testing.T) {
 	for _, body := range []string{`{}`, `{"maxKeys":-1}`, `{"maxKeys":4294967297}`, `{"callsPerSecond":1000001}`, `{"callsPerSecond":0.5}`} {
 		require.Equal(t, 400, v.sendAs(kms.RoleManager, "PATCH", limits, body).status, body)
 	}
+	for body, want := range map[string]string{`{"maxKeys":99999999999999999999}`: "1 to 1000000000,", `{"callsPerSecond":1e30}`: "1 to 1000000,"} {
+		require.Contains(t, string(v.sendAs(kms.RoleManager, "PATCH", limits, body).body), want)
+	}
 	v.setPolicies(`{"export":true}`)
 	v.must("keys/out", exportable)
 	k := v.tumblerClient(v.listener, v.secret(kms.RoleManager))

@@ -2,7 +2,10 @@ package keys
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"net/http"
+	"strings"
 	"time"
 
 	"tumbler/internal/service/route"
@@ -64,6 +67,20 @@ func (s *server) getKeyRingLimits(ctx context.Context, r route.Request, _ route.
 type keyRingLimitsRequest struct {
 	CallsPerSecond *int `json:"callsPerSecond"`
 	MaxKeys        *int `json:"maxKeys"`
+}
+
+// explainLimits names the range of a limit whose value does not fit an int. It returns nil for
+// other errors and bodies.
+func explainLimits(err error, into any) error {
+	wrong, isType := errors.AsType[*json.UnmarshalTypeError](err)
+	if _, isLimits := into.(*keyRingLimitsRequest); !isLimits || !isType {
+		return nil
+	}
+	most := kms.MaxKeyRingRate
+	if strings.EqualFold(wrong.Field, "maxKeys") {
+		most = kms.MaxKeyRingKeys
+	}
+	return kms.ErrInvalidField.WithDetail("%s: want a whole number from 1 to %d, or 0 for no limit", wrong.Field, most)
 }
 
 func (s *server) setKeyRingLimits(ctx context.Context, r route.Request, in keyRingLimitsRequest) (route.Response, error) {

@@ -46,7 +46,7 @@ func Protocol(service *kms.Service, tokens *ep11.Service) *route.Protocol {
 		Canonical:    canonical,
 		CheckHeaders: checkHeaders,
 		BodyLimit:    bodyLimit,
-		ExplainBody:  explainBulk,
+		ExplainBody:  func(err error, into any) error { return cmp.Or(explainBulk(err, into), explainLimits(err, into)) },
 		Cost:         func(_ *http.Request, action kms.Action, _ any) int64 { return heavyActions[action] },
 	}
 }
