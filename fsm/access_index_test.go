@@ -212,14 +212,3 @@ func TestAnAccessStampEndsWithItsOwnRecords(t *testing.T) {
 		}
 	}
 }
-
-func FuzzAccessCursor(f *testing.F) {
-	f.Add("cng")
-	f.Add("cnh\n")
-	f.Fuzz(func(t *testing.T, cursor string) {
-		q := AccessQuery{Kind: AccessRules, Cursor: cursor}
-		if from, _, err := q.parse(); err == nil && from != "" {
-			require.Equal(t, cursor, q.cursorAfter(from[:len(from)-1]))
-		}
-	})
-}

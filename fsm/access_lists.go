@@ -3,13 +3,14 @@ package fsm
 import (
 	"bytes"
 	"cmp"
-	"encoding/base64"
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
+
+	"tumbler/internal/format/listcursor"
 )
 
 // Limits of View.AccessPage.
@@ -66,7 +67,7 @@ type AccessPage struct {
 
 // parse returns the lowest position of the page, and how many items it may have.
 func (q AccessQuery) parse() (from string, limit int, _ error) {
-	after, err := base64.RawURLEncoding.DecodeString(q.Cursor)
+	after, isValid := listcursor.Decode(q.listName(), q.Cursor, 1)
 	switch limit = cmp.Or(q.Limit, maxAccessPage); {
 	case limit < 0 || limit > maxAccessPage || q.Limit != 0 && q.Cursor == "":
 		return "", 0, AccessQueryError(fmt.Sprintf("limit must be 1 to %d, and needs a cursor, such as cursor=start", maxAccessPage))
@@ -74,22 +75,17 @@ func (q AccessQuery) parse() (from string, limit int, _ error) {
 		return "", 0, AccessQueryError(fmt.Sprintf("find can have at most %d bytes, and does not go with managers", maxAccessText))
 	case q.Cursor == "":
 		return "", maxAccessReads, nil
-	case q.Cursor == "start":
+	case q.Cursor == listcursor.Start:
 		return "", limit, nil
-	case err != nil || len(q.Cursor) > maxAccessText || len(after) == 0 || q.cursorAfter(string(after[1:])) != q.Cursor:
+	case !isValid || len(q.Cursor) > maxAccessText:
 		return "", 0, AccessQueryError("cursor must be start, or the nextCursor of an earlier page of this list")
 	}
-	return string(after[1:]) + "\x00", limit, nil
+	return after[0] + "\x00", limit, nil
 }
 
-// cursorAfter returns the cursor of the page that follows a position. Its first byte tells lists
-// with different positions apart.
-func (q AccessQuery) cursorAfter(position string) string {
-	mark := byte(q.Kind)
-	if q.Managers {
-		mark = byte(groupManagers)
-	}
-	return base64.RawURLEncoding.EncodeToString(append([]byte{mark}, position...))
+// listName tells the cursors of lists with different positions apart.
+func (q AccessQuery) listName() string {
+	return fmt.Sprintf("access %d %t", q.Kind, q.Managers)
 }
 
 // HasAccessIndex reports whether the index of API keys, rules, issuers and sessions is complete.
@@ -295,7 +291,7 @@ func (v *View) AccessPage(s AccessScope, q AccessQuery) (page AccessPage, _ erro
 	}
 	for n, c := range found {
 		if n == reads || len(page.Items) == limit {
-			page.Next = q.cursorAfter(found[n-1].position)
+			page.Next = listcursor.Encode(q.listName(), found[n-1].position)
 			break
 		}
 		if i, ok := v.itemOfPage(r, q, c); ok {

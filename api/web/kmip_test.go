@@ -17,7 +17,6 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/format/ttlv"
 	"tumbler/internal/service/kmip"
-	"tumbler/internal/service/listing"
 	"tumbler/kms"
 	"tumbler/tests/fixtures/kmipclient"
 	"tumbler/tests/testcluster"
@@ -145,7 +144,7 @@ func TestKMIPObjectsAreListed(t *testing.T) {
 		t.Errorf("the list does not begin with the last Destroy, but with %.20s", first)
 	}
 	b.follow(p, "Next").want(t, "orders has one object", "One object on this page", ">key-0<")
-	b.get(p.path+"&cursor="+listing.JoinCursor("-0", "~", "0", "")).want(t, "orders has one object", "There are no more objects")
+	b.get(b.follow(p, "Next").path+"&offset=1").want(t, "orders has one object", "There are no more objects")
 	b.get(p.path+"&offset=25").want(t, "orders has one object", "One object on this page", ">key-0<")
 	b.get(p.path+"&offset=26").want(t, "orders has one object", "There are no more objects")
 	b.get(a.path+"?offset=-1").wantRejected(t, http.StatusNotFound)

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"tumbler/api/web/theme"
+	"tumbler/fsm"
 	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/listing"
 	"tumbler/kms"
@@ -68,7 +69,7 @@ func (p *vaultPage) chooseKeys(wrong int) error {
 	}
 	p.Filters = []filter{{"All", link(false), !p.OutOfSync}, {"Out of sync", link(true), p.OutOfSync}}
 	search, after, total := strings.ToLower(p.Search), query.Get("after"), p.Vault.Keys
-	q := managedQuery{Order: listing.ByName, Cursor: listing.FromName(after + "\x00")}
+	q := managedQuery{Order: listing.ByName, Cursor: listing.FromName(fsm.KindManagedKey, after+"\x00")}
 	if p.OutOfSync {
 		q.Filters, total = append(q.Filters, onlyOutOfSync), wrong
 	}

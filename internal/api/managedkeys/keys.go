@@ -224,7 +224,7 @@ var keyColumns = entryColumns(func(k managedVersion) *orchestrator.Entry { retur
 // keyPage is orchestrator.Service.KeyPage for the versions that are in use.
 func (s *server) keyPage(ctx context.Context, caller kms.Caller, q listing.Query[managedVersion], vaults ...string) (listing.Page[managedVersion], error) {
 	type key = *orchestrator.Key
-	forKeys := listing.Query[key]{Order: q.Order, SortsTies: q.SortsTies, Limit: q.Limit, Offset: q.Offset, Cursor: q.Cursor}
+	forKeys := listing.Query[key]{Order: q.Order, SortsTies: q.SortsTies, Limit: q.Limit, Offset: q.Offset, Cursor: q.Cursor, Scope: q.Scope}
 	forKeys.Filters = mapSlice(q.Filters, func(f listing.Filter[managedVersion]) listing.Filter[key] {
 		return listing.Filter[key]{Matches: func(k key) bool { return f.Matches(versionInUse(k)) }, Subset: f.Subset}
 	})

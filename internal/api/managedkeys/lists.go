@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"tumbler/internal/format/listcursor"
 	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
@@ -161,6 +162,7 @@ func v4List[T, Out any](path string, columns []column[T], load pager[T], convert
 		if err != nil {
 			return nil, err
 		}
+		wanted.Scope = r.URL.Path + " " + r.Query.Values.Get(vaultsParameter.name)
 		found, err := load(ctx, r, wanted)
 		if err != nil {
 			return nil, err
@@ -170,7 +172,7 @@ func v4List[T, Out any](path string, columns []column[T], load pager[T], convert
 }
 
 // cursorParameter belongs to the lists that can be long.
-var cursorParameter = parameter{"cursor", schema{"type": "string", "maxLength": listing.MaxCursorSize},
+var cursorParameter = parameter{"cursor", schema{"type": "string", "maxLength": listcursor.MaxSize},
 	"In place of offset: start, or next_cursor of the previous answer. The list ends with the page that has no next_cursor. " +
 		"Other pages may be short or empty. last.href is empty, and total_count is -1 if it is not known."}
 

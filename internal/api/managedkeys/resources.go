@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"tumbler/fsm"
+	"tumbler/internal/format/listcursor"
 	"tumbler/internal/service/listing"
 	"tumbler/internal/service/route"
 	"tumbler/kms"
@@ -140,11 +141,11 @@ func (s *server) resourcesAtCursor(
 	if q.Compare != nil {
 		return page, listing.ErrOrder
 	}
-	at, err := listing.SplitCursor(q.Cursor, 3)
-	if err != nil {
-		return page, err
+	at, isValid := listcursor.Decode(q.Scope, q.Cursor, 3)
+	if !isValid {
+		return page, listing.ErrCursor
 	}
-	keyCursor, label, inKey := cmp.Or(at[0], listing.FromName(at[1])), at[1], at[2]
+	keyCursor, label, inKey := cmp.Or(at[0], listing.FromName(fsm.KindManagedKey, at[1])), at[1], at[2]
 	keys, err := s.keysIn(ctx, caller, store, listing.Query[managedVersion]{Order: listing.ByName, Limit: keysForResources, Cursor: keyCursor})
 	if err != nil {
 		return page, err
@@ -156,12 +157,12 @@ func (s *server) resourcesAtCursor(
 		}
 		found, err := s.orchestrator.ResourcePage(ctx, caller, store.ID, o, k.Key)
 		if page.Rows = append(page.Rows, found.Resources...); err != nil || found.Next != "" {
-			page.Next = listing.JoinCursor("", k.Name, found.Next)
+			page.Next = listcursor.Encode(q.Scope, "", k.Name, found.Next)
 			return page, err
 		}
 	}
 	if keys.Next != "" {
-		page.Next = listing.JoinCursor(keys.Next, "", "")
+		page.Next = listcursor.Encode(q.Scope, keys.Next, "", "")
 	}
 	return page, nil
 }

@@ -5,19 +5,19 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"tumbler/api/client"
 	"tumbler/cryptounit/order"
 	"tumbler/fsm"
 	"tumbler/internal/fair"
+	"tumbler/internal/format/listcursor"
 )
 
 // A list has three stages: the kinds with few things, the records of services, and the keys. Each
 // kind belongs to one stage. A cursor is firstPage, or a later stage with the last id that it has
 // read. If one kind has filled a page, the cursor is afterItem with the id of its last item.
 const (
-	firstPage    = "start"
+	firstPage    = listcursor.Start
 	afterItem    = "after"
 	stageRecords = "records"
 	stageKeys    = "keys"
@@ -30,7 +30,8 @@ const (
 
 // Page returns what a bounded number of records adds to the list: see client.Client.ExposurePage.
 func Page(ctx context.Context, v *fsm.View, q Query, cursor string) (out client.ExposurePage, err error) {
-	stage, id, _ := strings.Cut(cursor, ".")
+	at, _ := listcursor.Decode(q.listName(), cursor, 2) // a wrong cursor has no id
+	stage, id := cmp.Or(at[0], firstPage), at[1]
 	after, err := order.ParseID(id)
 	if q.After != "" || cursor != firstPage && stage != afterItem && (err != nil || stage != stageRecords && stage != stageKeys) {
 		return out, &client.Error{Code: client.CodeInvalidRequest,
@@ -48,10 +49,12 @@ func Page(ctx context.Context, v *fsm.View, q Query, cursor string) (out client.
 	err = l.walk(stage, after)
 	out = client.ExposurePage{Exposure: l.result(), NextCursor: l.next, Records: l.records}
 	if out.Next != "" {
-		out.NextCursor, out.Next = afterItem+"."+out.Next, ""
+		out.NextCursor, out.Next = listcursor.Encode(q.listName(), afterItem, out.Next), ""
 	}
 	return out, err
 }
+
+func (q Query) listName() string { return "exposed " + q.Kind }
 
 // AllRenewed reports whether a backup of this state has no stolen secret in use.
 func AllRenewed(ctx context.Context, v *fsm.View, now fsm.Time) bool {
@@ -108,7 +111,7 @@ func (l *lister) walk(stage string, after fsm.ID) error {
 func (l *lister) advance(stage string, id fsm.ID, work int) bool {
 	l.records++
 	if l.workLeft -= work; l.workLeft <= 0 || l.pageIsFull() {
-		l.next = stage + "." + id.String()
+		l.next = listcursor.Encode(l.listName(), stage, id.String())
 	}
 	return l.next == ""
 }

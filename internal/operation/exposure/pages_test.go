@@ -55,7 +55,10 @@ func TestSmallPagesAddUpToTheList(t *testing.T) {
 			}
 		}
 	}
-	for _, cursor := range []string{"keys", "keys.1", "start." + fsm.ID{}.String(), "blobs." + fsm.ID{}.String()} {
+	next := func(kind string) string {
+		return must(exposure.Page(t.Context(), view, exposure.Query{Kind: kind, WorkPerPage: 1}, "start")).NextCursor
+	}
+	for _, cursor := range []string{"keys", next("key"), next("")[:len(next(""))-1]} {
 		if _, err := exposure.Page(t.Context(), view, exposure.Query{}, cursor); !client.HasCode(err, client.CodeInvalidRequest) {
 			t.Errorf("the cursor %q gives %v", cursor, err)
 		}

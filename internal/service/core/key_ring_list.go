@@ -3,10 +3,11 @@ package core
 import (
 	"cmp"
 	"context"
-	"encoding/base64"
 	"errors"
 	"math"
 	"slices"
+
+	"tumbler/internal/format/listcursor"
 )
 
 // KeyRingQuery selects a page of key rings. The zero value selects all.
@@ -47,21 +48,25 @@ func (s *Service) ListKeyRings(ctx context.Context, caller Caller, q KeyRingQuer
 		return page, err
 	}
 	defer c.end()
-	limit, badPage := checkPage(q.Limit, q.Offset)
-	after, badCursor := parseKeyRingCursor(q.Cursor)
-	if err := cmp.Or(badPage, badCursor); err != nil {
+	limit, err := checkPage(q.Limit, q.Offset)
+	if err != nil {
 		return page, err
+	}
+	const list = "key rings"
+	after, isValid := listcursor.Decode(list, cmp.Or(q.Cursor, FirstCursor), 1)
+	if !isValid {
+		return page, ErrBadQuery.WithDetail("cursor: it is not from a list of key rings; begin again with the first page")
 	}
 	if q.Limit == 0 && q.Cursor == "" { // IBM's clients and Terraform never ask for a second page
 		limit = math.MaxInt32
 	}
-	rings, total, err := c.keyRingsAfter(ActionListKeyRings, after, min(q.Offset, math.MaxInt32)+limit+1)
+	rings, total, err := c.keyRingsAfter(ActionListKeyRings, after[0], min(q.Offset, math.MaxInt32)+limit+1)
 	if err != nil {
 		return page, err
 	}
 	if page.Total, rings = total, rings[min(q.Offset, len(rings)):]; len(rings) > limit {
 		rings = rings[:limit]
-		page.Next = keyRingCursor(rings[limit-1].Position())
+		page.Next = listcursor.Encode(list, rings[limit-1].Position())
 	}
 	for _, candidate := range rings {
 		status, err := c.keyRingStatus(candidate.Name)
@@ -74,23 +79,6 @@ func (s *Service) ListKeyRings(ctx context.Context, caller Caller, q KeyRingQuer
 		page.KeyRings = append(page.KeyRings, status)
 	}
 	return page, nil
-}
-
-func keyRingCursor(position string) string {
-	return base64.RawURLEncoding.EncodeToString([]byte(position))
-}
-
-// parseKeyRingCursor returns the fsm.KeyRing.Position in a cursor, or "" for the first page.
-func parseKeyRingCursor(cursor string) (string, error) {
-	const timeSize = 8
-	if cursor == "" || cursor == FirstCursor {
-		return "", nil
-	}
-	position, err := base64.RawURLEncoding.DecodeString(cursor)
-	if err != nil || len(position) < timeSize || !keyRingName.Match(position[timeSize:]) || keyRingCursor(string(position)) != cursor {
-		return "", ErrBadQuery.WithDetail("cursor: it is not from a list of key rings; begin again with the first page")
-	}
-	return string(position), nil
 }
 
 // keyRingsAfter is like fsm.View.KeyRingsAfter, for the key rings in which the caller may do an

@@ -10,11 +10,12 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/internal/format/keylist"
+	"tumbler/internal/format/listcursor"
 )
 
 const (
 	// FirstCursor is the cursor that asks for the first page of a list.
-	FirstCursor = "start"
+	FirstCursor = listcursor.Start
 
 	maxMissesInPage = 10_000 // a page with a cursor ends after this number of records that it does not select
 )

@@ -3,13 +3,13 @@ package core
 import (
 	"cmp"
 	"context"
-	"encoding/base64"
 	"errors"
 	"slices"
 	"strings"
 
 	"tumbler/fsm"
 	"tumbler/internal/fair"
+	"tumbler/internal/format/listcursor"
 )
 
 const (
@@ -91,7 +91,7 @@ func (s *Service) RegistrationPage(ctx context.Context, caller Caller, idOrAlias
 		return none, err
 	}
 	if idOrAlias == "" {
-		return c.listRegistrations(o, (*registrationList).addAllKeys)
+		return c.listRegistrations("registrations", o, (*registrationList).addAllKeys)
 	}
 	key, err := c.authorizedKey(idOrAlias)
 	if err != nil {
@@ -102,7 +102,7 @@ func (s *Service) RegistrationPage(ctx context.Context, caller Caller, idOrAlias
 
 // registrationsOf returns a page of the registrations of one key. o.Limit has no default.
 func (c *call) registrationsOf(key *fsm.Key, o RegistrationOptions) (RegistrationPage, error) {
-	return c.listRegistrations(o, func(l *registrationList) error {
+	return c.listRegistrations("registrations of "+FormatID(key.ID), o, func(l *registrationList) error {
 		if o.selectsAnyResource() {
 			l.setTotal(key.RegistrationCounts())
 		}
@@ -131,14 +131,16 @@ type registrationList struct {
 	isDone           bool // the page is complete, and the list may have more
 }
 
-func (c *call) listRegistrations(o RegistrationOptions, fill func(*registrationList) error) (none RegistrationPage, _ error) {
+func (c *call) listRegistrations(list string, o RegistrationOptions, fill func(*registrationList) error) (none RegistrationPage, _ error) {
 	l := &registrationList{RegistrationOptions: o, call: c, isCounting: o.Count}
 	if o.Cursor != "" && (o.Offset != 0 || o.Count) {
 		return none, ErrBadQuery.WithDetail("cursor: leave out offset and totalCount")
 	}
-	if o.Cursor != "" && o.Cursor != FirstCursor && !l.parseCursor(o.Cursor) {
+	at, isValid := listcursor.Decode(list, cmp.Or(o.Cursor, FirstCursor), 1)
+	if !isValid {
 		return none, ErrBadQuery.WithDetail("cursor: want %s, or the cursor in the previous page of registrations", FirstCursor)
 	}
+	l.place = at[0][copy(l.key[:], at[0]):]
 	if err := fill(l); err != nil {
 		return none, TranslateError(err)
 	}
@@ -146,23 +148,9 @@ func (c *call) listRegistrations(o RegistrationOptions, fill func(*registrationL
 		l.page.Total = l.selected
 	}
 	if l.isDone && o.Cursor != "" {
-		l.page.Next = l.nextCursor()
+		l.page.Next = listcursor.Encode(list, string(l.key[:])+l.place)
 	}
 	return l.page, nil
-}
-
-func (l *registrationList) nextCursor() string {
-	return base64.RawURLEncoding.EncodeToString(append(l.key[:], l.place...))
-}
-
-// parseCursor moves to a result of nextCursor. It reports false for any other text.
-func (l *registrationList) parseCursor(cursor string) bool {
-	position, err := base64.RawURLEncoding.DecodeString(cursor)
-	if err != nil || len(position) < len(l.key) || len(position) > len(l.key)+1+maxCRNSize {
-		return false
-	}
-	l.key, l.place = fsm.ID(position), string(position[len(l.key):])
-	return l.nextCursor() == cursor
 }
 
 func (l *registrationList) setTotal(all, preventing int) {

@@ -101,7 +101,7 @@ func (s Service) ObjectPage(
 				return loadObjects(ctx, c, adapter, ids)
 			},
 			Name: func(o *object) string { return o.Name },
-		}.Page(ctx, listing.Query[*object]{Filters: q.filters(c), Order: order, Limit: q.size(), Cursor: cursor})
+		}.Page(ctx, listing.Query[*object]{Filters: q.filters(c), Order: order, Limit: q.size(), Cursor: cursor, Scope: a.ID.String()})
 		out = listing.Convert(page, func(o *object) Object { return o.summary(c.Now()) })
 		return err
 	})

@@ -8,6 +8,7 @@ import (
 
 	"tumbler/fsm"
 	"tumbler/internal/fair"
+	"tumbler/internal/format/listcursor"
 )
 
 // withOffset answers a query without a cursor.
@@ -99,10 +100,12 @@ func (s *search[T]) withCursor() (page Page[T], _ error) {
 	if s.ordered == nil || s.SortsTies {
 		return page, ErrOrder
 	}
-	after, err := s.Order.pointOf(s.Cursor)
-	if err != nil {
-		return page, err
+	list := listName(s.Kind, s.Scope, s.Order)
+	at, isValid := listcursor.Decode(list, s.Cursor, 3)
+	if !isValid {
+		return page, ErrCursor
 	}
+	after := point{at[0], at[1], at[2]}
 	canSort := s.Compare != nil || !s.Order.IsSorted
 	if s.Cursor == Start && canSort && s.fewest != s.ordered && s.fewest.count <= s.Limit {
 		return s.readAndSort()
@@ -122,7 +125,7 @@ func (s *search[T]) withCursor() (page Page[T], _ error) {
 		return !hasMore
 	})
 	if hasMore || w.hasNext() {
-		page.Next = s.Order.cursorAfter(after)
+		page.Next = listcursor.Encode(list, after.sorted, after.rank, after.rest)
 	} else if s.Cursor == Start {
 		page.Total, page.HasTotal = len(page.Rows), true
 	}
