@@ -163,6 +163,39 @@ func TestExposedAddsUpItsPages(t *testing.T) {
 	}
 }
 
+func TestExposedContinuesButTakesNoPartForTheWhole(t *testing.T) {
+	parallel(t)
+	f := newFakeNode(t)
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	var renewed, laterOrders atomic.Uint64
+	f.answer("GET /cluster/exposed", func(r *http.Request) any {
+		n, _ := strconv.Atoi(r.FormValue("cursor"))
+		if n == 2 {
+			interrupt()
+		}
+		page := exposedPage(n, "key", 1-int(renewed.Load()))
+		page.Records, page.Order = 150_000, page.Order+laterOrders.Load()
+		return page
+	})
+	fails := func(ctx context.Context, flags, wantOut, wantErrs string) string {
+		code, out, errs := f.run(ctx, "", strings.Fields("cluster exposed --kind key "+flags)...)
+		require.Equal(t, command.ExitFailed, code, errs)
+		require.Regexp(t, "^"+wantOut+"$", out)
+		require.Contains(t, errs, wantErrs)
+		return errs
+	}
+	rest := regexp.MustCompile(`--continue\s+[\w.-]+`).FindString(fails(ctx, "--ids", "0-0\n", "300,000 records read"))
+	fails(t.Context(), rest+" --ids", "2-0\n", "not complete")
+	renewed.Store(1)
+	for flags, out := range map[string]string{"": "", " --ids": "", " --output json": `\{\s*"error": ?\{[^{]*`} {
+		fails(t.Context(), rest+flags, out, "not complete")
+	}
+	laterOrders.Store(1)
+	fails(t.Context(), rest, "", "another rotation")
+	f.mustExit(command.ExitUsage, "needs the position", "", strings.Fields("cluster exposed --kind pin "+rest)...)
+}
+
 func TestExposedWaitsAtThePageThatIsNotEmpty(t *testing.T) {
 	parallel(t)
 	f, asked := newFakeNode(t), ""

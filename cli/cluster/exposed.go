@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -19,19 +20,22 @@ func exposedCommand(s command.Streams) *urfave.Command {
 			"have made, each with the command that renews it. Work from the top, and run it again.\n\n" +
 			"The exit code is 0 if the list is empty, and 3 if it is not. With --ids it is 0 in both " +
 			"cases. You need an operator's certificate, and no API key.\n\n" +
+			"An interrupted run prints what it has found, and a position for --continue. A run that " +
+			"has read only a part of the list always has the exit code 1.\n\n" +
 			"Examples:\n   tumbler cluster exposed\n   tumbler cluster exposed --kind key --output json\n" +
 			"   tumbler cluster exposed --kind api-key --ids",
 		Flags: command.AdminFlags(
 			command.StringFlag("kind", "list everything of one `KIND`, and not just a few of each kind"),
 			command.BoolFlag("ids", "with --kind: print only the IDs, one per line"),
 			command.BoolFlag("wait", "with --kind: wait until nothing of that kind is left"),
+			command.StringFlag("continue", "list the rest, from the `POSITION` of an interrupted run"),
 		),
 		Action: command.AdminAction(s, listExposed),
 	}
 }
 
 func listExposed(ctx context.Context, i *command.Invocation) (err error) {
-	if err := cmp.Or(i.CheckRequires("ids", "kind"), i.CheckRequires("wait", "kind")); err != nil {
+	if err := cmp.Or(i.CheckRequires("ids", "kind"), i.CheckRequires("wait", "kind"), i.CheckExclusive("wait", "continue")); err != nil {
 		return err
 	}
 	kind, l := i.String("kind", ""), exposedList{onlyIDs: i.Bool("ids")}
@@ -41,6 +45,7 @@ func listExposed(ctx context.Context, i *command.Invocation) (err error) {
 	} else {
 		err = l.read(ctx, i, kind)
 	}
+	l.list.Groups = slices.DeleteFunc(l.list.Groups, isRenewed)
 	switch {
 	case err != nil:
 		return err
@@ -48,8 +53,10 @@ func listExposed(ctx context.Context, i *command.Invocation) (err error) {
 		return errors.New("no rotation after a break-in has replaced the master key, so an intruder " +
 			"would have everything: finish that rotation, or begin it with " +
 			"`tumbler tke auto-mk-rotate --after-break-in`")
+	case l.whyPartial != nil && len(l.list.Groups) == 0: // it would look like an empty list
+		return l.whyPartial
 	case l.onlyIDs:
-		return l.printIDs(i)
+		err = l.printIDs(i)
 	case !i.JSON:
 		err = l.show(i.Streams.Out, kind)
 	case l.moreItems.Len() > 0:
@@ -57,7 +64,10 @@ func listExposed(ctx context.Context, i *command.Invocation) (err error) {
 	default:
 		err = i.PrintResult(l.list, nil)
 	}
-	if err == nil && len(l.list.Groups) > 0 {
+	if err == nil && l.whyPartial != nil { // as text, since standard output has its document already
+		return command.Exit(command.PrintError(i.Streams, l.whyPartial, false))
+	}
+	if err == nil && !l.onlyIDs && len(l.list.Groups) > 0 {
 		return command.Exit(command.ExitDegraded)
 	}
 	return err
@@ -118,6 +128,8 @@ func (l *exposedList) show(w io.Writer, kind string) error {
 		command.PrintLine(w, "")
 	}
 	switch {
+	case l.whyPartial != nil:
+		command.PrintLine(w, "%s to renew in this part of the list.", command.Plural(total, "thing"))
 	case total > 0:
 		command.PrintLine(w, "%s to renew after order %d.", command.Plural(total, "thing"), list.Order)
 	case kind != "":

@@ -4,18 +4,27 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"strconv"
 	"time"
 
 	"tumbler/api/client"
 	"tumbler/cli/command"
 	"tumbler/cli/internal/bulk"
 	"tumbler/cli/internal/spool"
+	"tumbler/internal/format/listcursor"
 	"tumbler/internal/retry"
 )
 
 // exposedSample is how many things of each kind the list of all kinds names.
 const exposedSample = 5
+
+// recordsPerLine is how many records the nodes read between two lines of progress.
+const recordsPerLine = 200_000
+
+var errOnlyTheRest = fmt.Errorf("%w: this run has read only the rest of the list, to its end. "+
+	"Run the command without --continue to check everything", command.ErrIncomplete)
 
 // exposurePages reads the pages of the list of one kind, or of all kinds.
 type exposurePages struct {
@@ -53,10 +62,11 @@ func (p *exposurePages) read(ctx context.Context) (page client.ExposurePage, err
 // exposedList is the sum of all pages. A long list of one kind continues in moreItems, or with
 // onlyIDs in moreIDs.
 type exposedList struct {
-	list      client.Exposure
-	onlyIDs   bool
-	moreItems spool.List[client.ExposedItem]
-	moreIDs   spool.List[string]
+	list       client.Exposure
+	whyPartial error // nil: list has all pages
+	onlyIDs    bool
+	moreItems  spool.List[client.ExposedItem]
+	moreIDs    spool.List[string]
 }
 
 func (l *exposedList) clear() {
@@ -65,19 +75,36 @@ func (l *exposedList) clear() {
 	l.moreIDs.Clear()
 }
 
+// read adds up the pages. It sets whyPartial if it begins after the first page, or stops at a page
+// where another run can continue.
 func (l *exposedList) read(ctx context.Context, i *command.Invocation, kind string) error {
 	defer i.Busy("Reading the records")()
-	pages := exposurePages{admin: i.Admin, kind: kind}
-	for records := uint64(0); ; {
+	name := "cluster exposed " + kind
+	at, isValid := listcursor.Decode(name, cmp.Or(i.String("continue", ""), listcursor.Start), 2)
+	if !isValid {
+		return i.UsageErrorf("--continue needs the position that a run with the same --kind has printed")
+	}
+	order, pages := at[0], exposurePages{admin: i.Admin, kind: kind, cursor: at[1]}
+	for records, isFirst := uint64(0), true; ; isFirst = false {
 		page, err := pages.read(ctx)
+		if ctx.Err() != nil {
+			err = command.ErrInterrupted
+		}
 		switch {
-		case err != nil:
+		case err != nil && (isFirst || pages.isOldNode):
 			return err
+		case err != nil:
+			l.whyPartial = fmt.Errorf("stopped after %s: %w. For the rest of the list, repeat the command with `--continue %s`",
+				command.Plural(records, "record"), err, listcursor.Encode(name, order, pages.cursor))
+			return nil
 		case pages.cursor == "":
 			l.clear()
-			l.list.Order, l.list.LockedOut = page.Order, page.LockedOut
-		case page.Order != l.list.Order:
-			return errors.New("another rotation after a break-in has changed the list: run the command again")
+			l.list.Order, l.list.LockedOut, l.whyPartial = page.Order, page.LockedOut, nil
+			order = strconv.FormatUint(page.Order, 10)
+		case strconv.FormatUint(page.Order, 10) != order:
+			return errors.New("another rotation after a break-in has changed the list: run the command again, without --continue")
+		case isFirst:
+			l.list.Order, l.list.LockedOut, l.whyPartial = page.Order, page.LockedOut, errOnlyTheRest
 		}
 		for _, g := range page.Groups {
 			if err := l.add(g, kind == ""); err != nil {
@@ -85,11 +112,10 @@ func (l *exposedList) read(ctx context.Context, i *command.Invocation, kind stri
 			}
 		}
 		if pages.cursor = page.NextCursor; pages.cursor == "" {
-			l.list.Groups = slices.DeleteFunc(l.list.Groups, isRenewed)
 			return nil
 		}
-		if records += page.Records; records > 0 {
-			i.Busy(command.Plural(records, "record") + " read") // standard output is only for the list
+		if records += page.Records; records%recordsPerLine < page.Records && !i.JSON {
+			command.PrintLine(i.Streams.Err, "  %s read", command.Plural(records, "record")) // standard output is only for the list
 		}
 	}
 }
