@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -28,7 +29,9 @@ type growth struct {
 	port          int
 	keys, records int // of the large cluster: root keys, and objects of each other service
 	hugeKeys      int
-	limitShare    float64 // to which the part "limits" fills each limit
+	hugePatience  time.Duration // see subject.patience
+	keep          string        // the directory in which filled clusters stay, or ""
+	limitShare    float64       // to which the part "limits" fills each limit
 	turns         int
 	duration      time.Duration // of a measurement of wrap. A call is repeated for a tenth of it
 	judges        bool          // a missed ratio or size is an error, like a wrong answer
@@ -116,12 +119,12 @@ func (g *growth) run(ctx context.Context, names []string) (err error) {
 		g.part = p.name
 		first, began := len(g.rows), time.Now()
 		if failed := p.measure(g, ctx); failed != nil {
-			err = errors.Join(err, fmt.Errorf("%s: %w", p.name, failed), g.deleteClusters())
+			err = errors.Join(err, fmt.Errorf("%s: %w", p.name, failed), g.endClusters())
 		}
 		fmt.Printf("\n%s (%.0f s): %s\n", p.name, time.Since(began).Seconds(), p.legend)
 		err = errors.Join(err, g.report(g.rows[first:]))
 	}
-	return errors.Join(err, ctx.Err(), g.deleteClusters(), printOutcome(growthOutcome{g.keys, g.rows}, nil))
+	return errors.Join(err, ctx.Err(), g.endClusters(), printOutcome(growthOutcome{g.keys, g.rows}, nil))
 }
 
 func (g *growth) check(names []string) error {
@@ -205,12 +208,20 @@ func (g *growth) add(rows ...growthRow) error {
 	return err
 }
 
+func (g *growth) newSubject(name string, keys, records int) *subject {
+	s := &subject{keys: keys, records: records}
+	if g.keep != "" && keys > 0 {
+		s.keptIn = filepath.Join(g.keep, fmt.Sprint(name, "-", keys, "-", records))
+	}
+	return s
+}
+
 // needLarge starts and fills the large cluster, unless it runs.
 func (g *growth) needLarge(ctx context.Context, keys, records int) error {
 	if g.large != nil {
 		return nil
 	}
-	g.large = &subject{keys: keys, records: records}
+	g.large = g.newSubject("large", keys, records)
 	return g.large.start(ctx, g.binary, g.port)
 }
 
@@ -219,15 +230,14 @@ func (g *growth) needBoth(ctx context.Context, keys, records int) error {
 	if err := g.needLarge(ctx, keys, records); err != nil || g.small != nil {
 		return err
 	}
-	g.small = &subject{keys: keys / growthFactor, records: records / growthFactor}
+	g.small = g.newSubject("small", keys/growthFactor, records/growthFactor)
 	return g.small.start(ctx, g.binary, g.port+10*(servingNodes+1))
 }
 
-func (g *growth) deleteClusters() (err error) {
+func (g *growth) endClusters() (err error) {
 	for _, s := range []*subject{g.small, g.large} {
 		if s != nil && s.cluster != nil {
-			s.signOut()
-			err = errors.Join(err, s.delete())
+			err = errors.Join(err, s.end())
 		}
 	}
 	g.small, g.large = nil, nil

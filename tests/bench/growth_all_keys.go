@@ -52,19 +52,25 @@ func (s *subject) runJob(ctx context.Context, j job) (time.Duration, error) {
 	return used + s.clientTime, err
 }
 
-func (s *subject) prepareAllKeys(ctx context.Context) (err error) {
-	if s.generated, err = s.createKeys(ctx, "generated", max(1, s.keys/generatedShare)); err != nil {
+func (s *subject) prepareAllKeys(ctx context.Context) error {
+	return steps(ctx, s.once("generated", s.generateKeys), s.once("break-in", s.breakIn), s.waitForRetirement, s.settle, func(ctx context.Context) (err error) {
+		_, s.versions, err = s.clients[0].Versions(ctx, s.Generated[0], 1, 0)
 		return err
-	}
-	return steps(ctx, s.breakIn, s.settle)
+	})
+}
+
+func (s *subject) generateKeys(ctx context.Context) (err error) {
+	s.Generated, err = s.createKeys(ctx, "generated", max(1, s.keys/generatedShare))
+	return err
 }
 
 // breakIn makes a rotation after a break-in. The API keys stay, so all keys stay exposed.
 func (s *subject) breakIn(ctx context.Context) error {
+	return errorOf(s.cluster.Run(ctx, "tke", "auto-mk-rotate", "--after-break-in", "--policy", "online"))
+}
+
+func (s *subject) waitForRetirement(ctx context.Context) error {
 	var r client.RotationStatus
-	if _, err := s.cluster.Run(ctx, "tke", "auto-mk-rotate", "--after-break-in", "--policy", "online"); err != nil {
-		return err
-	}
 	if err := s.cluster.RunJSON(ctx, &r, "tke", "rotation", "status"); err != nil {
 		return err
 	}
@@ -83,10 +89,10 @@ func (s *subject) listExposed() probe {
 // jobs returns the commands of a turn, in their order. Each turn adds a version to the generated
 // keys.
 func (s *subject) jobs(turn int) []job {
-	k, newest := s.clients[0], turn+2
+	k, newest := s.clients[0], s.versions+turn+1
 	eachGenerated := func(check func(context.Context, string) error) func(context.Context) error {
 		return func(ctx context.Context) error {
-			return inParallel(ctx, len(s.generated), func(ctx context.Context, i int) error { return check(ctx, s.generated[i]) })
+			return inParallel(ctx, len(s.Generated), func(ctx context.Context, i int) error { return check(ctx, s.Generated[i]) })
 		}
 	}
 	return []job{

@@ -2,10 +2,12 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"regexp"
 	"strings"
@@ -16,11 +18,9 @@ import (
 	"tumbler/api/client"
 	"tumbler/api/grep11/wire"
 	"tumbler/cli/command"
-	"tumbler/cli/devcluster"
 	ck "tumbler/cryptoki"
 	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
-	"tumbler/tests/fixtures/manykeys"
 )
 
 const (
@@ -34,18 +34,18 @@ const (
 // subject is a cluster of -growth. Most keys are in the default key ring. Its vault, its KMIP
 // adapter and its PKCS #11 token have the name "bench".
 type subject struct {
-	program       // keyIDs has the keys of teamRing
+	program
+	contents
 	keys, records int
-
-	vault, keystore, template, managedKey, adapter, token string // ids
-	kmipClient                                            kmipclient.Identity
-	teamKey                                               client.CreatedAPIKey // of the Manager of teamRing
+	keptIn        string        // the directory of a cluster that outlives the run, or ""
+	patience      time.Duration // after which a command is interrupted; 0: never
+	kmipClient    kmipclient.Identity
 
 	manager, team *user
 	users         []*user // all that have signed in
 
-	lastCursor string   // see walk
-	generated  []string // see prepareAllKeys
+	lastCursor string // see walk
+	versions   int    // of each generated key, before the first turn
 
 	jwt, issuerKeys string // see addWorkload
 	ruleKey         string // id of the API key of all other rules
@@ -66,21 +66,6 @@ func steps(ctx context.Context, all ...func(context.Context) error) error {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-func (s *subject) start(ctx context.Context, binary string, port int) (err error) {
-	if s.cluster, err = startClusterWith(ctx, binary, devcluster.Options{Operational: servingNodes, Recovery: 1, BasePort: port, KMIP: true}); err != nil {
-		return err
-	}
-	if s.clients, err = newClients(s.cluster.Nodes[:servingNodes], s.cluster); err != nil {
-		return err
-	}
-	if err := s.createTeams(ctx); err != nil || s.keys == 0 {
-		return err
-	}
-	return steps(ctx, s.fillVault, s.fillAdapter, s.fillToken, func(ctx context.Context) error {
-		return errorOf(manykeys.Import(ctx, s.clients, s.keys, 0))
-	})
-}
-
 // createKeys has the cluster generate keys whose names and aliases are RING-key-NUMBER.
 func (s *subject) createKeys(ctx context.Context, ring string, count int) ([]string, error) {
 	if err := s.clients[0].CreateKeyRing(ctx, ring); err != nil {
@@ -100,10 +85,10 @@ func (s *subject) createAPIKey(ctx context.Context, name string, grants ...clien
 }
 
 func (s *subject) createTeams(ctx context.Context) (err error) {
-	if s.keyIDs, err = s.createKeys(ctx, teamRing, teamKeys); err != nil {
+	if s.KeysOfTeam, err = s.createKeys(ctx, teamRing, teamKeys); err != nil {
 		return err
 	}
-	if s.teamKey, err = s.createAPIKey(ctx, "team-manager", client.Grant{Role: "Manager", KeyRing: teamRing}); err != nil {
+	if s.TeamKey, err = s.createAPIKey(ctx, "team-manager", client.Grant{Role: "Manager", KeyRing: teamRing}); err != nil {
 		return err
 	}
 	ids, err := s.createKeys(ctx, thirdRing, shortPage)
@@ -134,27 +119,28 @@ func (s *subject) fillVault(ctx context.Context) error {
 	if err := errors.Join(err, failed); err != nil {
 		return err
 	}
-	s.vault, s.keystore, s.template = vault.ID, store.ID, template.ID
+	s.Vault, s.Keystore, s.Template = vault.ID, store.ID, template.ID
 	return inParallel(ctx, s.records, func(ctx context.Context, i int) error {
 		key, err := k.ManagedKeys().Create(ctx, client.ManagedKeyFields{Vault: in, Template: "bench", Label: recordName(i)}, client.ChangeOptions{NoWait: true})
 		if i == 0 {
-			s.managedKey = key.ID
+			s.ManagedKey = key.ID
 		}
 		return err
 	})
 }
 
-func (s *subject) fillAdapter(ctx context.Context) error {
+func (s *subject) createAdapter(ctx context.Context) error {
 	k := s.clients[0]
 	root, err := k.Create(ctx, client.CreateKeyRequest{Name: "kmip", Payload: []byte(uuid.NewString()[:32])}) // imported, so that nothing rotates it
 	if err != nil {
 		return err
 	}
 	adapter, err := k.CreateKMIPAdapter(ctx, "bench", "", root.ID)
-	s.adapter, s.kmipClient = adapter.ID, kmipclient.NewIdentity("bench", time.Now().AddDate(1, 0, 0))
-	if err := errors.Join(err, errorOf(k.AddKMIPCertificate(ctx, "bench", "bench", s.kmipClient.PEM))); err != nil {
-		return err
-	}
+	s.Adapter = adapter.ID
+	return err
+}
+
+func (s *subject) fillAdapter(ctx context.Context) error {
 	u, err := s.signIn(ctx, s.cluster.APIKey, 0)
 	if err != nil {
 		return err
@@ -177,7 +163,7 @@ func (s *subject) fillToken(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.token = token.ID
+	s.Token = token.ID
 	u, err := s.signIn(ctx, s.cluster.APIKey, 0)
 	if err != nil {
 		return err
@@ -199,7 +185,7 @@ func (s *subject) fillToken(ctx context.Context) error {
 }
 
 // allKeys returns the number of root keys.
-func (s *subject) allKeys() int { return s.keys + teamKeys + shortPage + len(s.generated) + 1 } // the last is that of the adapter
+func (s *subject) allKeys() int { return s.keys + teamKeys + shortPage + len(s.Generated) + 1 } // the last is that of the adapter
 
 // settle prepares a measurement: node 1 leads, the stores have no work, and the tokens are new.
 func (s *subject) settle(ctx context.Context) (err error) {
@@ -208,7 +194,7 @@ func (s *subject) settle(ctx context.Context) (err error) {
 	}
 	s.signOut()
 	if s.manager, err = s.signIn(ctx, s.cluster.APIKey, 0); err == nil {
-		s.team, err = s.signIn(ctx, s.teamKey.Secret, 0)
+		s.team, err = s.signIn(ctx, s.TeamKey.Secret, 0)
 	}
 	return err
 }
@@ -225,6 +211,8 @@ func (s *subject) cost(ctx context.Context, p probe, atLeast time.Duration) (tim
 	return (s.processorTime() - before) / time.Duration(calls), nil
 }
 
+var errInterrupted = errors.New("interrupted")
+
 // command runs tumbler with an API key, and returns how many lines of its output match a pattern.
 // The exit code for a warning is no error: cluster exposed always has it here.
 func (s *subject) command(ctx context.Context, secret, line string, pattern *regexp.Regexp) (matches int, err error) {
@@ -235,6 +223,7 @@ func (s *subject) command(ctx context.Context, secret, line string, pattern *reg
 	if err = errors.Join(err, run.Start()); err != nil {
 		return 0, err
 	}
+	interrupt := time.AfterFunc(cmp.Or(s.patience, math.MaxInt64), func() { _ = run.Process.Signal(os.Interrupt) })
 	ended, peak := make(chan struct{}), make(chan int)
 	go func() { peak <- watchMemory(run.Process.Pid, ended) }()
 	lines := bufio.NewScanner(output)
@@ -247,6 +236,9 @@ func (s *subject) command(ctx context.Context, secret, line string, pattern *reg
 	close(ended)
 	s.clientMiB = max(s.clientMiB, <-peak)
 	_ = run.Wait() // the exit code decides
+	if !interrupt.Stop() {
+		return 0, fmt.Errorf("%w after %v, with %d matching lines: %q", errInterrupted, s.patience, matches, problems.String()[max(0, problems.Len()-300):])
+	}
 	if text, code := problems.String(), run.ProcessState.ExitCode(); code != 0 && code != command.ExitDegraded {
 		return 0, fmt.Errorf("tumbler %s: %v: %s", line, run.ProcessState, text[max(0, len(text)-400):])
 	}

@@ -26,7 +26,7 @@ func (u *user) scans() []probe {
 	all := func(calls ...func(context.Context) error) func(context.Context) error {
 		return func(ctx context.Context) error { return steps(ctx, calls...) }
 	}
-	managed := "/api/v4/managed_keys?vault.id=" + s.vault
+	managed := "/api/v4/managed_keys?vault.id=" + s.Vault
 	return []probe{
 		{"/api/v2", all(u.get("/api/v2/keys?limit=100", 100, aName), u.get("/api/v2/keys?cursor=start&search=nothing", 0, aName))},
 		{"transit", u.get("/v1/transit/keys?list=true&limit=100", 1, `"keys":\["`)},
@@ -53,7 +53,7 @@ func (s *subject) neighbours(ctx context.Context) (n neighbours, err error) {
 		}
 		return s.signIn(ctx, key.Secret, node)
 	}
-	second, err := s.signIn(ctx, s.teamKey.Secret, 1)
+	second, err := s.signIn(ctx, s.TeamKey.Secret, 1)
 	third, failed := newUser(0, client.Grant{Role: "Reader", KeyRing: thirdRing})
 	if err := errors.Join(err, failed); err != nil {
 		return n, err
@@ -61,11 +61,11 @@ func (s *subject) neighbours(ctx context.Context) (n neighbours, err error) {
 	n.list = third.get("/api/v2/keys", shortPage, aDisabledKey)
 	for i := range callers {
 		busy, err := newUser(i, client.Grant{Role: "Reader", KeyRing: client.DefaultKeyRing},
-			client.Grant{Role: "Reader", Vault: s.vault}, client.Grant{Role: "KeyOperator", Token: s.token})
+			client.Grant{Role: "Reader", Vault: s.Vault}, client.Grant{Role: "KeyOperator", Token: s.Token})
 		if err != nil {
 			return n, err
 		}
-		n.scans, n.wraps = append(n.scans, busy.scans()), append(n.wraps, []*user{s.team, second}[i%2].wrap(s.keyIDs[i]))
+		n.scans, n.wraps = append(n.scans, busy.scans()), append(n.wraps, []*user{s.team, second}[i%2].wrap(s.KeysOfTeam[i]))
 	}
 	return n, nil
 }

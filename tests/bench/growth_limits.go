@@ -33,7 +33,7 @@ type limit struct {
 }
 
 func (g *growth) measureLimits(ctx context.Context) error {
-	if err := errors.Join(g.deleteClusters(), g.needBoth(ctx, 0, 0)); err != nil {
+	if err := errors.Join(g.endClusters(), g.needBoth(ctx, 0, 0)); err != nil {
 		return err
 	}
 	if err := steps(ctx, g.small.addWorkload, g.large.addWorkload); err != nil {
@@ -66,7 +66,7 @@ func (s *subject) addWorkload(ctx context.Context) error {
 	}).Serialize()
 	other, failed := s.createAPIKey(ctx, "workloads", client.Grant{Role: "Reader", KeyRing: thirdRing})
 	s.ruleKey = other.ID
-	return errors.Join(err, failed, errorOf(s.addIssuer(ctx, "bench")), s.addRule(ctx, "bench", s.teamKey.ID), errorOf(s.addRegistration(ctx, "bench")))
+	return errors.Join(err, failed, errorOf(s.addIssuer(ctx, "bench")), s.addRule(ctx, "bench", s.TeamKey.ID), errorOf(s.addRegistration(ctx, "bench")))
 }
 
 func (s *subject) addIssuer(ctx context.Context, name string) (string, error) {

@@ -66,7 +66,7 @@ func (s *subject) walk(ctx context.Context) error {
 func (s *subject) lists() []probe {
 	all, team := s.manager, s.team
 	const keys, ten = "/api/v2/keys", "/api/v2/keys?limit=10"
-	managed := "/api/v4/managed_keys?limit=10&vault.id=" + s.vault
+	managed := "/api/v4/managed_keys?limit=10&vault.id=" + s.Vault
 	probes := []probe{
 		{"/api/v2: a team's keys", team.get(keys, teamKeys, aTeamKey)},
 		{"/api/v2: a team's count", team.countKeys("", teamKeys)},
@@ -88,7 +88,7 @@ func (s *subject) lists() []probe {
 		{"web: a list by state", all.get("/ui/keys?state=suspended", shortPage, aDisabledKey)},
 		{"web: the first page", all.get("/ui/keys", some, aBenchKey)},
 		{"web: key rings", all.get("/ui/key-rings", 1, thirdRing)},
-		{"web: a vault", all.get("/ui/vaults/"+s.vault, some, aRecord)},
+		{"web: a vault", all.get("/ui/vaults/"+s.Vault, some, aRecord)},
 		{"KMIP: Locate a name", all.locate(1, kmipclient.Name(recordName(7)))},
 		{"KMIP: Locate ten", all.locate(shortPage, ttlv.Integer(ttlv.MaximumItems, shortPage))},
 		{"PKCS #11: find a label", all.findObjects(1, ck.Template{ck.CKA_LABEL: []byte(recordName(7))})},
@@ -104,16 +104,20 @@ func (s *subject) lists() []probe {
 
 // measureHuge runs each listing command and each web page once. None may fail.
 func (g *growth) measureHuge(ctx context.Context) error {
-	if err := errors.Join(g.deleteClusters(), g.needLarge(ctx, g.hugeKeys, g.records)); err != nil {
+	if err := errors.Join(g.endClusters(), g.needLarge(ctx, g.hugeKeys, g.records)); err != nil {
 		return err
 	}
 	s := g.large
-	once := func(probes func() []probe) func(context.Context) error {
+	s.patience = g.hugePatience
+	measure := func(probes func() []probe) func(context.Context) error {
 		return func(ctx context.Context) error {
 			for _, p := range probes() {
 				began := time.Now()
 				used, err := s.cost(ctx, p, 0)
 				row := growthRow{Name: p.name, ClientMiB: s.clientMiB, Note: fmt.Sprintf("took %.2f s", time.Since(began).Seconds())}
+				if errors.Is(err, errInterrupted) {
+					row.Note, err = err.Error(), nil
+				}
 				row.note(0, used, err)
 				if err := cmp.Or(ctx.Err(), g.add(row)); err != nil {
 					return err
@@ -122,14 +126,21 @@ func (g *growth) measureHuge(ctx context.Context) error {
 			return nil
 		}
 	}
-	return steps(ctx, s.settle, once(s.lists), once(s.pages), once(s.listingCommands),
-		s.breakIn, once(func() []probe { return []probe{s.countExposed(), s.listExposed()} }))
+	// As after a real break-in, the work on all keys begins while the nodes still renew the tags.
+	onAllKeys := func() (probes []probe) {
+		for _, j := range s.jobs(0) {
+			probes = append(probes, j.probe)
+		}
+		return probes
+	}
+	return steps(ctx, s.settle, measure(s.lists), measure(s.pages), measure(s.listingCommands),
+		s.once("generated", s.generateKeys), s.once("break-in", s.breakIn), measure(onAllKeys))
 }
 
 // pages returns every web page, but those about one rotation and the stream of events.
 func (s *subject) pages() (probes []probe) {
-	ids := strings.NewReplacer("{$}", "", "{key}", s.keyIDs[0], "{token}", s.token, "vaults/{id}", "vaults/"+s.vault, "kmip/{id}", "kmip/"+s.adapter,
-		"keystores/{id}", "keystores/"+s.keystore, "templates/{id}", "templates/"+s.template, "managed-keys/{id}", "managed-keys/"+s.managedKey)
+	ids := strings.NewReplacer("{$}", "", "{key}", s.KeysOfTeam[0], "{token}", s.Token, "vaults/{id}", "vaults/"+s.Vault, "kmip/{id}", "kmip/"+s.Adapter,
+		"keystores/{id}", "keystores/"+s.Keystore, "templates/{id}", "templates/"+s.Template, "managed-keys/{id}", "managed-keys/"+s.ManagedKey)
 	paths := []string{"/ui/keys?q=bench", "/ui/keys?q=nothing", "/ui/keys?state=destroyed&q=bench-7"}
 	for _, r := range web.Routes() {
 		if r.Method == http.MethodGet && r.Path != "/ui/events" && !strings.Contains(r.Path, "{order}") {

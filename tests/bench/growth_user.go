@@ -151,7 +151,7 @@ func (u *user) locate(want int, payload ...ttlv.Item) func(context.Context) erro
 }
 
 func (u *user) session() *wire.Session {
-	id := uuid.MustParse(u.of.token)
+	id := uuid.MustParse(u.of.Token)
 	return &wire.Session{Token: id[:]}
 }
 

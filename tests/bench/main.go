@@ -110,6 +110,8 @@ func run() error {
 	grow := flag.String("growth", "", "only measure how calls grow with the cluster, in these parts: fairness,lists,all-keys,limits,huge")
 	records := flag.Int("records", 10_000, "with -growth, the number of managed keys, of KMIP objects, and of PKCS #11 objects")
 	hugeKeys := flag.Int("huge-keys", 10_000_000, "with -growth, the number of root keys in the part huge")
+	hugePatience := flag.Duration("huge-patience", 0, "with -growth, interrupt a command of the part huge after this time; 0: never")
+	keep := flag.String("keep", "", "with -growth, keep the filled clusters in this directory, and continue with those that it has")
 	limitShare := flag.Float64("limits", 1, "with -growth, the share of each limit that the part limits fills")
 	once := flag.Bool("once", false, "measure everything once and briefly: this tests the command, but its figures mean little")
 	flag.Parse()
@@ -131,7 +133,7 @@ func run() error {
 	case *grow != "":
 		g := &growth{
 			binary: *binary, port: *port, keys: *keys, records: *records, hugeKeys: *hugeKeys, limitShare: *limitShare,
-			turns: *turns, duration: *duration, judges: !*once,
+			turns: *turns, duration: *duration, judges: !*once, hugePatience: *hugePatience, keep: *keep,
 		}
 		if *once {
 			g.turns, g.duration = 1, 100*time.Millisecond
