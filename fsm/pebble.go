@@ -77,7 +77,7 @@ func PebbleOptions(cache *pebble.Cache) *pebble.Options {
 // separatePrefixes are the kinds of records that share no table with other kinds, in ascending
 // order. So a clean-up rewrites only secrets, and a flush of the few records that a rotation
 // changes does not span those of all keys. Each further kind costs a flush more files to sync.
-var separatePrefixes = slices.Sorted(slices.Values(append([]byte{prefixIndex, prefixKey}, secretPrefixes...)))
+var separatePrefixes = slices.Sorted(slices.Values(append([]byte{prefixIndex, prefixKey, prefixList}, secretPrefixes...)))
 
 // endOfTable returns the key before which a table that begins with first must end, or nil.
 func endOfTable(first []byte) (policy pebble.SpanPolicy, end []byte, err error) {
