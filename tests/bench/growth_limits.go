@@ -14,6 +14,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+	"golang.org/x/sync/errgroup"
 
 	"tumbler/api/client"
 )
@@ -105,7 +106,7 @@ func (s *subject) limits() []limit {
 }
 
 // fillLimits fills a share of each limit. The kinds grow at the same time, so that their changes
-// share writes to the disk. Those of one kind may change the same record, and come one by one.
+// share writes to the disk. Those of the smaller kinds change one record, and come one by one.
 func (s *subject) fillLimits(ctx context.Context, share float64) error {
 	all := append(s.limits(), limit{name: "version", room: 2000 - 1, add: func(ctx context.Context, _ string) (string, error) {
 		return "", s.clients[0].Rotate(ctx, keyWithVersions, nil)
@@ -113,10 +114,15 @@ func (s *subject) fillLimits(ctx context.Context, share float64) error {
 	return inParallel(ctx, len(all), func(ctx context.Context, kind int) error {
 		l, began := all[kind], time.Now()
 		count := max(1, int(share*float64(l.room)))
-		for i := range count {
-			if _, err := l.add(ctx, fmt.Sprint("filler-", i)); err != nil {
-				return fmt.Errorf("%s %d of %d: %w", l.name, i+1, count, err)
-			}
+		group, ctx := errgroup.WithContext(ctx)
+		if group.SetLimit(1); l.room > 10_000 {
+			group.SetLimit(callers)
+		}
+		for i := 0; i < count && ctx.Err() == nil; i++ {
+			group.Go(func() error { return errorOf(l.add(ctx, fmt.Sprint("filler-", i))) })
+		}
+		if err := group.Wait(); err != nil {
+			return fmt.Errorf("adding %d %ss: %w", count, l.name, err)
 		}
 		fmt.Printf("added %d %ss in %.0f s\n", count, l.name, time.Since(began).Seconds())
 		return nil

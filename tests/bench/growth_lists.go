@@ -13,6 +13,7 @@ import (
 	"tumbler/api/web"
 	ck "tumbler/cryptoki"
 	"tumbler/internal/format/ttlv"
+	"tumbler/internal/service/kmip"
 	"tumbler/tests/fixtures/kmipclient"
 )
 
@@ -91,6 +92,7 @@ func (s *subject) lists() []probe {
 		{"web: a vault", all.get("/ui/vaults/"+s.Vault, some, aRecord)},
 		{"KMIP: Locate a name", all.locate(1, kmipclient.Name(recordName(7)))},
 		{"KMIP: Locate ten", all.locate(shortPage, ttlv.Integer(ttlv.MaximumItems, shortPage))},
+		{"KMIP: Locate a state", all.locate(0, kmipclient.Attribute("State", ttlv.Enum(0, kmip.Compromised)))},
 		{"PKCS #11: find a label", all.findObjects(1, ck.Template{ck.CKA_LABEL: []byte(recordName(7))})},
 		{"command line: a team's keys", team.command("kms key list --output json", teamKeys, `"name": "`+aTeamKey)},
 		{"command line: a key by its name", all.command("kms key show bench-1", some, `bench-1\b`)},
