@@ -12,6 +12,7 @@ import (
 	ck "tumbler/cryptoki"
 	"tumbler/ep11"
 	"tumbler/fsm"
+	"tumbler/tests/fixtures/latescan"
 )
 
 func TestSearchesEqualAPlainScanBeforeDuringAndAfterTheUpgrade(t *testing.T) {
@@ -84,4 +85,20 @@ func TestASearchByLabelOrIDReadsNoOtherObject(t *testing.T) {
 		}
 	}
 	f.withTicket(nil).expectObjects("without a login", 1)
+}
+
+// Modules continue after the last object of a page, so no page but the last may be empty.
+func TestALateSearchEndsItsPageAfterAnObject(t *testing.T) {
+	f, late := newFixture(t), latescan.Context(t)
+	for range 3 {
+		f.store(f.heldKey(), nil)
+	}
+	var after fsm.ID
+	for i := range 3 {
+		page, err := f.FindObjects(late, f.caller, f.login, nil, after)
+		if err != nil || len(page.Objects) != 1 || page.More != (i < 2) {
+			t.Fatalf("page %d has %d objects, and More is %v (%v)", i, len(page.Objects), page.More, err)
+		}
+		after = page.Objects[0].ID
+	}
 }

@@ -161,7 +161,7 @@ func candidateLists(view *fsm.View, token fsm.ID, wanted ck.Template, onlyPublic
 }
 
 // page returns the objects after an id that have all attributes of wanted. It stops after limit
-// objects, or about maxPageSize bytes.
+// objects, or about maxPageSize bytes. Without a limit it also stops if the scan is late.
 func (c *call) page(ctx context.Context, token, after fsm.ID, limit int, wanted ck.Template, onlyPublic bool) (p Page, err error) {
 	view := c.View().Clone() // an authentication can replace the call's view
 	defer view.Close()
@@ -171,7 +171,8 @@ func (c *call) page(ctx context.Context, token, after fsm.ID, limit int, wanted 
 	matches := func(t ck.Template) bool { return t.Matches(wanted) && (!onlyPublic || !t.Is(ck.CKA_PRIVATE)) }
 	size := 0
 	visit := func(e recordlist.Entry) (bool, error) {
-		if p.More = len(p.Objects) == limit || size > maxPageSize; p.More || !c.mayMatch(e.ID, matches) {
+		isLate := limit < 0 && len(p.Objects) > 0 && fair.IsLate(ctx) // the last object is the cursor
+		if p.More = len(p.Objects) == limit || size > maxPageSize || isLate; p.More || !c.mayMatch(e.ID, matches) {
 			return !p.More, fair.Yield(ctx)
 		}
 		switch o, err := c.object(token, e.ID); {

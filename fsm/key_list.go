@@ -19,7 +19,7 @@ import (
 type lister struct {
 	keylist.Query
 	view  *View
-	stop  func() error
+	ctx   context.Context
 	page  keylist.Page
 	err   error
 	known *pebble.Iterator // over records, see record
@@ -33,7 +33,7 @@ type lister struct {
 // they are authentic. Until the index is complete, it reads all records up to the end of the page.
 func (v *View) ListKeys(ctx context.Context, q keylist.Query) (keylist.Page, error) {
 	q.Order = q.Order.Total()
-	l := &lister{Query: q, view: v, stop: func() error { return fair.Yield(ctx) }}
+	l := &lister{Query: q, view: v, ctx: ctx}
 	if v.hasIndex(indexOfKeys) {
 		l.findGroups()
 	}
@@ -64,7 +64,7 @@ func (l *lister) isFound(id ID, err error) bool {
 // step counts a read, and reports whether the list may go on.
 func (l *lister) step(counter *int) bool {
 	if *counter++; *counter%50 == 0 {
-		l.fail(l.stop())
+		l.fail(fair.Yield(l.ctx))
 	}
 	return l.err == nil
 }
@@ -177,7 +177,8 @@ func (l *lister) takePage(counts bool) {
 	var last keylist.Row
 	p, skip, misses := &l.page, l.Offset, 0
 	for row, isSelected := range l.inOrder() {
-		if l.MaxMisses > 0 && (misses == l.MaxMisses || isSelected && !counts && len(p.IDs) == l.Limit) {
+		hasReadEnough := misses == l.MaxMisses || misses > 0 && fair.IsLate(l.ctx)
+		if l.MaxMisses > 0 && (hasReadEnough || isSelected && !counts && len(p.IDs) == l.Limit) {
 			p.Next = &last
 			return
 		}

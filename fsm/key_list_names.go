@@ -9,7 +9,6 @@ import (
 	"strings"
 	"unicode"
 
-	"tumbler/internal/fair"
 	"tumbler/internal/format/keylist"
 )
 
@@ -86,7 +85,7 @@ func (a mountName) compare(b mountName) int {
 // id. The caller must check each name against the record. Until the index is complete, it reads the
 // records of the mount again for each batch of names.
 func (v *View) NamesInMount(ctx context.Context, scope keylist.Scope, mount, after string, visit func(name string, id ID) bool) error {
-	l := &lister{Query: keylist.Query{Scope: scope}, view: v, stop: func() error { return fair.Yield(ctx) }}
+	l := &lister{Query: keylist.Query{Scope: scope}, view: v, ctx: ctx}
 	for n := range l.namesInMount(mount, after) {
 		if l.err != nil || n.name > after && !visit(n.name, n.id) {
 			break

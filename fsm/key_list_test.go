@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"tumbler/internal/format/keylist"
+	"tumbler/tests/fixtures/latescan"
 )
 
 // listedKeys makes random changes and lists. Many keys have the same name or date.
@@ -363,4 +364,22 @@ func TestTheBuildPassesADamagedRecordAndDelaysNoRead(t *testing.T) {
 	completed := r.mustPropose(&BuildIndexes{Limit: 2}).Index
 	require.Equal(t, completed, r.store.VisibleIndex())
 	require.False(t, r.isBuilding())
+}
+
+func TestALateSearchEndsItsPageOnlyIfItHasACursor(t *testing.T) {
+	r, late := newListedKeys(t, IndexLevel, 1), latescan.Context(t)
+	r.mustPropose(&BuildIndexes{Limit: 1})
+	r.mustPropose(r.bulk(40, 1, func(i int) KeyMetadata { return KeyMetadata{Name: fmt.Sprint(i % 4), KeyRing: "a"} }))
+	v := viewOf(t, r.store)
+	q := keylist.Query{States: []uint8{uint8(KeyActive)}, Match: exactly("0"), Limit: 100}
+	want := must(v.ListKeys(late, q)).IDs
+	require.Len(t, want, 10)
+	var got []ID
+	pages := 0
+	for q.MaxMisses = 100; pages == 0 || q.After != nil && pages < 100; pages++ {
+		page := must(v.ListKeys(late, q))
+		got, q.After = append(got, page.IDs...), page.Next
+	}
+	require.Equal(t, want, got)
+	require.InDelta(t, 30, pages, 1, "each key that is not selected ends a page")
 }

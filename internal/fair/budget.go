@@ -10,7 +10,7 @@
 //     that scans cause, or on a machine that the node shares.
 //
 // A server puts a Call into the context of each request, and starts it if the request is a scan.
-// Code that reads many records calls Yield.
+// Code that reads many records calls Yield. If it can end its page early, it also asks IsLate.
 package fair
 
 import (
@@ -35,6 +35,9 @@ const (
 	// patience is the age from which a scan rests no more, so that resting does not make it fail.
 	// The PKCS #11 module waits 5 seconds for an answer.
 	patience = 3 * time.Second
+	// lateAfter is how long a scan waits between its turns before IsLate reports true. It leaves
+	// the scan time to answer within patience.
+	lateAfter = time.Second
 	// quietAfter is how long rule 3 applies after a short call.
 	quietAfter = time.Second
 
@@ -196,6 +199,8 @@ func (b *Budget) dispatch(now time.Time) {
 			c.hasBegun = true
 			c.ofTeam.begun++
 			c.ofCaller.begun++
+		} else {
+			c.heldBack.Add(int64(now.Sub(c.waitBegan)))
 		}
 		b.given++
 		c.turnBegan, c.ofTeam.lastTurn, c.ofCaller.lastTurn = now, b.given, b.given

@@ -166,6 +166,29 @@ func TestRestingMakesNoScanFail(t *testing.T) {
 	})
 }
 
+func TestLongSearchesRestIfTheyEndLatePages(t *testing.T) {
+	onNode(t, 2, func(t *testing.T, n *node) {
+		n.keepWrapping("b")
+		read := new(atomic.Int64)
+		page := func(ctx context.Context) {
+			for i := 0; i < 2000 && !IsLate(ctx); i++ {
+				reading(1, read)(ctx)
+			}
+		}
+		require.NoError(t, n.run("a", "a", page))
+		require.EqualValues(t, 2000, read.Load(), "a lone scan is never late")
+		for i := range 16 {
+			n.group.Go(func() {
+				for n.ctx.Err() == nil {
+					_ = n.run("a", fmt.Sprint(i), page)
+				}
+			})
+		}
+		time.Sleep(2 * patience)
+		require.InDelta(t, 1000/debtFactor, perSecond(read), 5)
+	})
+}
+
 // stalled is a client that never reads.
 type stalled struct {
 	http.ResponseWriter

@@ -12,8 +12,9 @@ import (
 // The zero value is ready to use. Only the goroutine that serves the request may call its methods
 // and SetTeam. The other functions of this package are safe for concurrent use.
 type Call struct {
-	team   Team
-	budget atomic.Pointer[Budget] // nil unless the call is a scan
+	team     Team
+	budget   atomic.Pointer[Budget] // nil unless the call is a scan
+	heldBack atomic.Int64           // a time.Duration: the sum of its waits since its first turn
 
 	// Budget.mu guards the other fields.
 	caller           string
@@ -77,6 +78,7 @@ func (c *Call) End() {
 	c.ifScan(func(b *Budget, now time.Time) {
 		b.leave(c, now)
 		c.budget.Store(nil)
+		c.heldBack.Store(0)
 	})
 }
 
@@ -120,6 +122,13 @@ func (c *Call) yield(ctx context.Context) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// IsLate reports whether ctx belongs to a scan that has waited long between its turns. A scan with
+// a cursor should then end its page, since an old scan rests no more, and slows other teams.
+func IsLate(ctx context.Context) bool {
+	c := callOf(ctx)
+	return c != nil && c.heldBack.Load() >= int64(lateAfter)
 }
 
 // Pause passes on the turn of a scan that is about to wait for the network. Call Yield afterwards.

@@ -34,7 +34,7 @@ type ListOptions struct {
 	// the id of the key after which the page begins. With a cursor, Offset must be 0, and a page
 	// may be short or empty although more follow. "": the page is complete.
 	Cursor string
-	// Skim needs a Cursor. The call examines the next 10,000 keys, and Offset, Limit and Count
+	// Skim needs a Cursor. The call examines up to 10,000 keys, and Offset, Limit and Count
 	// apply to the selected ones among them. So several short calls can count what a search finds.
 	Skim bool
 }

@@ -161,6 +161,8 @@ type search[T any] struct {
 
 	fewest  *candidates
 	ordered *candidates // the fewest that are in the order of the query; nil: none are
+
+	endsIfLate bool // the page has a cursor for the rest
 }
 
 func (s *search[T]) exists(by recordlist.By) bool { return s.State.HasRecordLists() || by.IsOld() }

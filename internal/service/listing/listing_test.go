@@ -1,6 +1,8 @@
 package listing
 
 import (
+	"cmp"
+	"context"
 	"encoding/binary"
 	"sort"
 	"strconv"
@@ -11,13 +13,17 @@ import (
 	"tumbler/fsm"
 	"tumbler/internal/format/recordlist"
 	"tumbler/kms"
+	"tumbler/tests/fixtures/latescan"
 )
 
 // Package internal/api/managedkeys compares queries on a real state with a scan. These tests need
 // more records than a test can store.
 
 // numbers is a state in which each parent has the records from 0 to size-1.
-type numbers struct{ size, seeks, reads int }
+type numbers struct {
+	size, seeks, reads int
+	ctx                context.Context // nil: that of the test
+}
 
 func nameOf(n int) string { return strconv.Itoa(100_000_000 + n) }
 
@@ -51,7 +57,7 @@ func (s *numbers) page(t *testing.T, q Query[int]) (Page[int], error) {
 		}
 		return rows, nil
 	}
-	return Table[int]{State: s, Parents: []Parent{{fsm.ID{1}, "a"}, {fsm.ID{2}, "b"}}, Load: load, Name: nameOf}.Page(t.Context(), q)
+	return Table[int]{State: s, Parents: []Parent{{fsm.ID{1}, "a"}, {fsm.ID{2}, "b"}}, Load: load, Name: nameOf}.Page(cmp.Or(s.ctx, t.Context()), q)
 }
 
 func TestAPageOfTenMillionRecordsReadsFewOthers(t *testing.T) {
@@ -93,4 +99,20 @@ func TestASearchWithoutAnIndexFailsOrGoesOnInPages(t *testing.T) {
 		found, q.Cursor = append(found, page.Rows...), page.Next
 	}
 	require.Equal(t, []int{1999, 2000, 25_000, 1999, 2000, 25_000}, found)
+}
+
+func TestALateSearchEndsItsPageOnlyIfItHasACursor(t *testing.T) {
+	s := &numbers{size: 20, ctx: latescan.Context(t)}
+	q := Query[int]{Limit: 4, Filters: []Filter[int]{{Matches: func(n int) bool { return n%10 == 9 }}}}
+	whole, err := s.page(t, q)
+	require.NoError(t, err)
+	require.Equal(t, []int{9, 19, 9, 19}, whole.Rows)
+	var found []int
+	for q.Cursor = Start; q.Cursor != ""; {
+		page, err := s.page(t, q)
+		require.NoError(t, err)
+		require.LessOrEqual(t, s.reads, q.Limit+1)
+		found, q.Cursor = append(found, page.Rows...), page.Next
+	}
+	require.Equal(t, whole.Rows, found)
 }

@@ -118,6 +118,7 @@ func (s *search[T]) withCursor() (page Page[T], _ error) {
 		return page, err
 	}
 	hasMore := false
+	s.endsIfLate = true
 	after, err = s.read(w, s.Limit+1, max(s.Limit+1, ReadsInPage), func(_ entry, row T) bool {
 		if hasMore = len(page.Rows) == s.Limit; !hasMore {
 			page.Rows = append(page.Rows, row)
@@ -206,7 +207,9 @@ func (s *search[T]) read(w *walk, wanted, most int, use func(entry, T) bool) (la
 			}
 			last = e.point
 		}
-		reads += len(batch)
+		if reads += len(batch); s.endsIfLate && len(batch) > 0 && fair.IsLate(s.ctx) {
+			break
+		}
 	}
 	return last, nil
 }
