@@ -2,6 +2,7 @@ package ep11_test
 
 import (
 	"bytes"
+	"context"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -100,5 +101,32 @@ func TestALateSearchEndsItsPageAfterAnObject(t *testing.T) {
 			t.Fatalf("page %d has %d objects, and More is %v (%v)", i, len(page.Objects), page.More, err)
 		}
 		after = page.Objects[0].ID
+	}
+}
+
+// yieldCounter counts the calls of fair.Yield, each of which asks whether the context has ended.
+type yieldCounter struct {
+	context.Context
+	count int
+}
+
+func (c *yieldCounter) Err() error { c.count++; return c.Context.Err() }
+
+func TestASearchOffersItsTurnForEachObject(t *testing.T) {
+	f := newFixture(t)
+	for name, wanted := range map[string]ck.Template{"match": nil, "do not match": {ck.CKA_APPLICATION: []byte("none")}} {
+		var yields [2]int
+		for i := range yields {
+			for range 5 {
+				f.store(f.heldKey(), nil)
+			}
+			ctx := &yieldCounter{Context: f.ctx}
+			_, err := f.FindObjects(ctx, f.caller, f.login, wanted, fsm.ID{})
+			f.check(err)
+			yields[i] = ctx.count
+		}
+		if more := yields[1] - yields[0]; more < 5 {
+			t.Errorf("5 more objects that %s cause %d more yields", name, more)
+		}
 	}
 }

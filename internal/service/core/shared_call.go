@@ -9,6 +9,7 @@ import (
 
 	"tumbler/cryptounit"
 	"tumbler/fsm"
+	"tumbler/internal/fair"
 )
 
 // Call is a call of a service, such as orchestrator or ep11. It has the same API keys, audit log,
@@ -135,6 +136,7 @@ func (c *Call) Authenticate(records ...fsm.VaultRecord) error {
 		}
 		return TranslateError(err)
 	}
+	_ = fair.Yield(c.call.ctx) // as in hasValidTag
 	valid, err := c.call.checkTags(dataAndTags(records))
 	if i := slices.Index(valid, false); i >= 0 {
 		return ChangedOnDisk(entryName(records[i].Kind), records[i].ID)
