@@ -211,8 +211,6 @@ func (s *subject) cost(ctx context.Context, p probe, atLeast time.Duration) (tim
 	return (s.processorTime() - before) / time.Duration(calls), nil
 }
 
-var errInterrupted = errors.New("interrupted")
-
 // command runs tumbler with an API key, and returns how many lines of its output match a pattern.
 // The exit code for a warning is no error: cluster exposed always has it here.
 func (s *subject) command(ctx context.Context, secret, line string, pattern *regexp.Regexp) (matches int, err error) {
@@ -237,7 +235,7 @@ func (s *subject) command(ctx context.Context, secret, line string, pattern *reg
 	s.clientMiB = max(s.clientMiB, <-peak)
 	_ = run.Wait() // the exit code decides
 	if !interrupt.Stop() {
-		return 0, fmt.Errorf("%w after %v, with %d matching lines: %q", errInterrupted, s.patience, matches, problems.String()[max(0, problems.Len()-300):])
+		return 0, fmt.Errorf("interrupted after %v, with %d matching lines: %q", s.patience, matches, problems.String()[max(0, problems.Len()-300):])
 	}
 	if text, code := problems.String(), run.ProcessState.ExitCode(); code != 0 && code != command.ExitDegraded {
 		return 0, fmt.Errorf("tumbler %s: %v: %s", line, run.ProcessState, text[max(0, len(text)-400):])

@@ -63,6 +63,8 @@ func (s *subject) walk(ctx context.Context) error {
 	return checkCount("keys on all pages", count, s.allKeys(), nil)
 }
 
+func inState(s kmip.State) ttlv.Item { return kmipclient.Attribute("State", ttlv.Enum(0, s)) }
+
 // lists returns calls whose answers do not grow with the cluster.
 func (s *subject) lists() []probe {
 	all, team := s.manager, s.team
@@ -92,7 +94,8 @@ func (s *subject) lists() []probe {
 		{"web: a vault", all.get("/ui/vaults/"+s.Vault, some, aRecord)},
 		{"KMIP: Locate a name", all.locate(1, kmipclient.Name(recordName(7)))},
 		{"KMIP: Locate ten", all.locate(shortPage, ttlv.Integer(ttlv.MaximumItems, shortPage))},
-		{"KMIP: Locate a state", all.locate(0, kmipclient.Attribute("State", ttlv.Enum(0, kmip.Compromised)))},
+		{"KMIP: Locate ten in a state", all.locate(shortPage, ttlv.Integer(ttlv.MaximumItems, shortPage), inState(kmip.PreActive))},
+		{"KMIP: Locate a state that none has", all.locate(0, inState(kmip.Compromised))},
 		{"PKCS #11: find a label", all.findObjects(1, ck.Template{ck.CKA_LABEL: []byte(recordName(7))})},
 		{"command line: a team's keys", team.command("kms key list --output json", teamKeys, `"name": "`+aTeamKey)},
 		{"command line: a key by its name", all.command("kms key show bench-1", some, `bench-1\b`)},
@@ -117,10 +120,9 @@ func (g *growth) measureHuge(ctx context.Context) error {
 				began := time.Now()
 				used, err := s.cost(ctx, p, 0)
 				row := growthRow{Name: p.name, ClientMiB: s.clientMiB, Note: fmt.Sprintf("took %.2f s", time.Since(began).Seconds())}
-				if errors.Is(err, errInterrupted) {
-					row.Note, err = err.Error(), nil
+				if row.note(0, used, err); err != nil || time.Since(began) > 10*time.Second {
+					fmt.Println(row.Name+":", row.Note, row.Failure) // the table comes much later
 				}
-				row.note(0, used, err)
 				if err := cmp.Or(ctx.Err(), g.add(row)); err != nil {
 					return err
 				}

@@ -2,8 +2,6 @@ package main
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -12,14 +10,9 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/google/uuid"
-	"golang.org/x/sync/errgroup"
-
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
-	"tumbler/internal/retry"
 	"tumbler/tests/fixtures/kmipclient"
-	"tumbler/tests/fixtures/manykeys"
 )
 
 // contents is what a run has put into a cluster. The next run on a kept cluster reads it from
@@ -54,7 +47,8 @@ func (s *subject) start(ctx context.Context, binary string, port int) (err error
 	if err := s.once("teams", s.createTeams)(ctx); err != nil || s.keys == 0 {
 		return err
 	}
-	return steps(ctx, s.once("keys", s.importKeys), s.waitUntilReady, s.once("vault", s.fillVault), s.once("token", s.fillToken),
+	importKeys := func(ctx context.Context) error { return s.importKeys(ctx, s.keys) }
+	return steps(ctx, s.once("keys", importKeys), s.waitUntilReady, s.once("vault", s.fillVault), s.once("token", s.fillToken),
 		s.once("adapter", s.createAdapter), s.addKMIPClient, s.once("objects", s.fillAdapter))
 }
 
@@ -98,56 +92,4 @@ func (s *subject) addKMIPClient(ctx context.Context) error {
 	name := fmt.Sprint("bench-", time.Now().Unix())
 	s.kmipClient = kmipclient.NewIdentity(name, time.Now().AddDate(1, 0, 0))
 	return errorOf(s.clients[0].AddKMIPCertificate(ctx, "bench", name, s.kmipClient.PEM))
-}
-
-// importKeys imports the keys that the cluster lacks. Two things halve the time: the ids ascend,
-// which saves compactions, and node 2 is stopped. It receives the store afterwards.
-func (s *subject) importKeys(ctx context.Context) error {
-	const perCall, atOnce, perRound = 1000, 3, 50_000
-	if err := devcluster.Stop(s.cluster.Nodes[1]); err != nil {
-		return err
-	}
-	present, err := s.clients[0].Count(ctx, client.ListOptions{KeyRing: client.DefaultKeyRing})
-	// An interrupted round may have gaps, so it is repeated.
-	for round := present / perRound * perRound; round < s.keys && err == nil; round += perRound {
-		began, end := time.Now(), min(round+perRound, s.keys)
-		group, ctx := errgroup.WithContext(ctx)
-		group.SetLimit(atOnce)
-		for from := round; from < end; from += perCall {
-			group.Go(func() error { return s.importRange(ctx, from, min(from+perCall, end)) })
-		}
-		if err = group.Wait(); err == nil && (end == s.keys || end%(10*perRound) == 0) {
-			fmt.Printf("imported %d of %d keys, now %.0f per second\n", end, s.keys, float64(end-round)/time.Since(began).Seconds())
-		}
-	}
-	if err != nil {
-		return err
-	}
-	return devcluster.Start(ctx, s.cluster.Nodes[1])
-}
-
-func (s *subject) importRange(ctx context.Context, from, to int) error {
-	var keys []client.BulkKey
-	for i := from; i < to; i++ {
-		key := client.CreateKeyRequest{Name: fmt.Sprint("bench-", i), Payload: make([]byte, 32)}
-		rand.Read(key.Payload)
-		id := uuid.NewSHA1(uuid.Nil, []byte(key.Name))
-		binary.BigEndian.PutUint32(id[:], uint32(uint64(i)<<32/uint64(s.keys)))
-		keys = append(keys, client.BulkKey{ID: id.String(), CreateKeyRequest: key})
-	}
-	if _, err := s.clients[0].CreateMany(ctx, keys); !client.HasReason(err, "KEY_ID_NOT_UNIQUE_ERR") {
-		return err
-	}
-	return nil
-}
-
-// waitUntilReady waits until node 2 has the store.
-func (s *subject) waitUntilReady(ctx context.Context) error {
-	n := s.cluster.Nodes[1]
-	for began := time.Now(); n.Running() && !n.Healthy("/readyz") && time.Since(began) < manykeys.RetirementTimeout; {
-		if !retry.Sleep(ctx, 100*time.Millisecond) {
-			return ctx.Err()
-		}
-	}
-	return devcluster.WaitHealthy(ctx, "/readyz", s.cluster.Nodes...)
 }

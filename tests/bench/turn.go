@@ -53,7 +53,13 @@ func (p *program) fill(ctx context.Context, keys int) (err error) {
 	if p.clients, err = newClients(p.cluster.Nodes[:operational], p.cluster); err != nil {
 		return err
 	}
-	if p.keyIDs, err = manykeys.Import(ctx, p.clients, keys, callers); err != nil {
+	const few = 100_000 // keys, for which importKeys saves nothing
+	if keys > few {
+		if err := errors.Join(p.importKeys(ctx, keys-few), p.waitUntilReady(ctx)); err != nil {
+			return err
+		}
+	}
+	if p.keyIDs, err = manykeys.Import(ctx, p.clients, min(keys, few), callers); err != nil {
 		return err
 	}
 	_, _, err = manykeys.RotateAndRetire(ctx, p.cluster) // meanwhile the stores finish their work on the import
