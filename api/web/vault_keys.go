@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"tumbler/api/web/theme"
-	"tumbler/fsm"
 	"tumbler/internal/format/recordlist"
 	"tumbler/internal/service/listing"
 	"tumbler/kms"
@@ -26,7 +25,7 @@ var onlyOutOfSync = managedFilter{
 
 // managedKeys returns the keys for one page, and one more if a next page follows.
 func (s *Server) managedKeys(r *request, q managedQuery, vaults ...string) (keys []*orchestrator.Key, _ error) {
-	for q.Cursor != "" && len(keys) <= keysPerPage { // pages are short only until the indexes are built
+	for q.Cursor != "" && len(keys) <= keysPerPage { // a page may be short
 		q.Limit = keysPerPage + 1 - len(keys)
 		page, err := s.Orchestrator.KeyPage(r.Context(), r.caller, q, vaults...)
 		if err != nil {
@@ -69,7 +68,7 @@ func (p *vaultPage) chooseKeys(wrong int) error {
 	}
 	p.Filters = []filter{{"All", link(false), !p.OutOfSync}, {"Out of sync", link(true), p.OutOfSync}}
 	search, after, total := strings.ToLower(p.Search), query.Get("after"), p.Vault.Keys
-	q := managedQuery{Order: listing.ByName, Cursor: listing.FromName(fsm.KindManagedKey, after+"\x00")}
+	q := managedQuery{Order: listing.ByName, Cursor: listing.FromName(after + "\x00")}
 	if p.OutOfSync {
 		q.Filters, total = append(q.Filters, onlyOutOfSync), wrong
 	}

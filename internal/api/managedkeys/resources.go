@@ -3,6 +3,7 @@ package managedkeys
 import (
 	"cmp"
 	"context"
+	"errors"
 	"crypto/sha256"
 	"strings"
 
@@ -145,7 +146,7 @@ func (s *server) resourcesAtCursor(
 	if !isValid {
 		return page, listing.ErrCursor
 	}
-	keyCursor, label, inKey := cmp.Or(at[0], listing.FromName(fsm.KindManagedKey, at[1])), at[1], at[2]
+	keyCursor, label, inKey := cmp.Or(at[0], listing.FromName(at[1])), at[1], at[2]
 	keys, err := s.keysIn(ctx, caller, store, listing.Query[managedVersion]{Order: listing.ByName, Limit: keysForResources, Cursor: keyCursor})
 	if err != nil {
 		return page, err
@@ -156,6 +157,10 @@ func (s *server) resourcesAtCursor(
 			o.Cursor = cmp.Or(inKey, listing.Start)
 		}
 		found, err := s.orchestrator.ResourcePage(ctx, caller, store.ID, o, k.Key)
+		if errors.Is(err, kms.ErrBadQuery) { // the label has another root key since the last page
+			o.Cursor = listing.Start
+			found, err = s.orchestrator.ResourcePage(ctx, caller, store.ID, o, k.Key)
+		}
 		if page.Rows = append(page.Rows, found.Resources...); err != nil || found.Next != "" {
 			page.Next = listcursor.Encode(q.Scope, "", k.Name, found.Next)
 			return page, err

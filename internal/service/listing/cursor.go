@@ -3,7 +3,6 @@ package listing
 import (
 	"fmt"
 
-	"tumbler/fsm"
 	"tumbler/internal/format/listcursor"
 	"tumbler/internal/format/recordlist"
 	"tumbler/kms"
@@ -16,15 +15,15 @@ const Start = listcursor.Start
 var ErrCursor = kms.ErrBadQuery.WithDetail("cursor must be %s, or the cursor in the previous answer to the same query", Start)
 
 // listName tells the cursors of different lists and orders apart.
-func listName(kind fsm.RecordKind, scope string, o Order) string {
-	return fmt.Sprintf("records %d %q %t %t %d", kind, scope, o.IsSorted, o.IsDescending, o.By)
+func listName(scope string, o Order) string {
+	return fmt.Sprintf("records %q %t %t %d", scope, o.IsSorted, o.IsDescending, o.By)
 }
 
 // ByName sorts the records of all parents by their names.
 var ByName = Order{IsSorted: true, By: recordlist.Name}
 
-// FromName returns the cursor for the records of a kind from a name on. The query must have the
+// FromName returns the cursor for the records from a name on. The query must have the
 // order ByName, and no Scope.
-func FromName(kind fsm.RecordKind, name string) string {
-	return listcursor.Encode(listName(kind, "", ByName), name, "", "")
+func FromName(name string) string {
+	return listcursor.Encode(listName("", ByName), name, "", "")
 }

@@ -49,7 +49,7 @@ type Query[T any] struct {
 	Limit  int    // at least 1
 	Offset int    // without a cursor
 	Cursor string // Start, Page.Next, or ""
-	Scope  string // tells lists of one kind apart: a cursor of another scope gives ErrCursor
+	Scope  string // tells lists apart: a cursor of another scope gives ErrCursor
 }
 
 // Filter selects records.

@@ -69,7 +69,7 @@ func TestAPageOfTenMillionRecordsReadsFewOthers(t *testing.T) {
 	}{
 		{Query[int]{}, []int{0, 1, 2}},
 		{Query[int]{Offset: last + 2}, []int{1, 2, 3}},
-		{Query[int]{Order: ByName, Cursor: FromName(0, nameOf(70_000))}, []int{70_000, 70_000, 70_001}},
+		{Query[int]{Order: ByName, Cursor: FromName(nameOf(70_000))}, []int{70_000, 70_000, 70_001}},
 		{Query[int]{Order: down, Compare: func(a, b int) int { return b - a }, SortsTies: true}, []int{last, last, last - 1}},
 	} {
 		c.Limit = 3

@@ -100,7 +100,7 @@ func (s *search[T]) withCursor() (page Page[T], _ error) {
 	if s.ordered == nil || s.SortsTies {
 		return page, ErrOrder
 	}
-	list := listName(s.Kind, s.Scope, s.Order)
+	list := listName(s.Scope, s.Order)
 	at, isValid := listcursor.Decode(list, s.Cursor, 3)
 	if !isValid {
 		return page, ErrCursor
