@@ -6,10 +6,13 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"text/tabwriter"
 	"time"
+
+	"tumbler/cli/devcluster"
 )
 
 // comparison says how to measure this program beside a released one.
@@ -17,6 +20,7 @@ type comparison struct {
 	backups          bool
 	binary, released string // released may be ""
 	vault            string // the path of HashiCorp's Vault, or ""
+	keep             string // the directory in which filled clusters stay, or ""
 	port, keys       int
 	releasedKeys     int
 	turns            int
@@ -102,17 +106,19 @@ func (o comparison) prepare(ctx context.Context) (entrants [3]entrant, err error
 		if binary == "" {
 			continue
 		}
-		c, err := startCluster(ctx, binary, o.port, operational, recovery)
-		if err != nil {
+		p := &program{comparison: o}
+		if o.keep != "" && !o.backups {
+			p.keptIn = filepath.Join(o.keep, fmt.Sprint([]string{"this-", "released-"}[i], keys[i]))
+		}
+		if err := p.start(ctx, binary, devcluster.Options{Operational: operational, Recovery: recovery, BasePort: o.port}); err != nil {
 			return entrants, err
 		}
-		p := &program{comparison: o, cluster: c}
 		entrants[i] = p
 		if err := p.fill(ctx, keys[i]); err != nil {
 			return entrants, err
 		}
-		for n := operational; n < len(c.Nodes) && o.backups; n++ {
-			if err := addSetting(c.Nodes[n], fmt.Sprintf("backup: {every: 24h, keep: 7, to: backups, new_keys_within: %s}", []string{"10s", "1m"}[i])); err != nil {
+		for n := operational; n < len(p.cluster.Nodes) && o.backups; n++ {
+			if err := addSetting(p.cluster.Nodes[n], fmt.Sprintf("backup: {every: 24h, keep: 7, to: backups, new_keys_within: %s}", []string{"10s", "1m"}[i])); err != nil {
 				return entrants, err
 			}
 		}

@@ -237,7 +237,8 @@ func (g *growth) needBoth(ctx context.Context, keys, records int) error {
 func (g *growth) endClusters() (err error) {
 	for _, s := range []*subject{g.small, g.large} {
 		if s != nil && s.cluster != nil {
-			err = errors.Join(err, s.end())
+			s.signOut()
+			err = errors.Join(err, s.delete())
 		}
 	}
 	g.small, g.large = nil, nil

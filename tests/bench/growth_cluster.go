@@ -37,7 +37,6 @@ type subject struct {
 	program
 	contents
 	keys, records int
-	keptIn        string        // the directory of a cluster that outlives the run, or ""
 	patience      time.Duration // after which a command is interrupted; 0: never
 	kmipClient    kmipclient.Identity
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"time"
 
 	"tumbler/api/client"
@@ -33,13 +32,13 @@ const contentsFile = "bench.json"
 func (s *subject) start(ctx context.Context, binary string, port int) (err error) {
 	s.Done = map[string]bool{}
 	o := devcluster.Options{Operational: servingNodes, Recovery: 1, BasePort: port, KMIP: true}
-	if s.keptIn == "" {
-		s.cluster, err = startClusterWith(ctx, binary, o)
-	} else if o.Program, err = filepath.Abs(binary); err == nil {
-		err = s.open(ctx, o)
-	}
-	if err != nil {
+	if err := s.program.start(ctx, binary, o); err != nil {
 		return err
+	}
+	if data, err := os.ReadFile(s.cluster.Path(contentsFile)); !errors.Is(err, fs.ErrNotExist) {
+		if err := errors.Join(err, json.Unmarshal(data, &s.contents)); err != nil {
+			return err
+		}
 	}
 	if s.clients, err = newClients(s.cluster.Nodes[:servingNodes], s.cluster); err != nil {
 		return err
@@ -50,25 +49,6 @@ func (s *subject) start(ctx context.Context, binary string, port int) (err error
 	importKeys := func(ctx context.Context) error { return s.importKeys(ctx, s.keys) }
 	return steps(ctx, s.once("keys", importKeys), s.waitUntilReady, s.once("vault", s.fillVault), s.once("token", s.fillToken),
 		s.once("adapter", s.createAdapter), s.addKMIPClient, s.once("objects", s.fillAdapter))
-}
-
-func (s *subject) open(ctx context.Context, o devcluster.Options) (err error) {
-	if s.cluster, err = devcluster.Up(ctx, s.keptIn, o); err != nil {
-		return err
-	}
-	data, err := os.ReadFile(s.cluster.Path(contentsFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	return errors.Join(err, json.Unmarshal(data, &s.contents), devcluster.WaitHealthy(ctx, "/readyz", s.cluster.Nodes[0]))
-}
-
-// end stops the cluster, and deletes it unless it is kept.
-func (s *subject) end() error {
-	if s.signOut(); s.keptIn != "" {
-		return s.cluster.Stop()
-	}
-	return s.delete()
 }
 
 // once returns a step that does nothing if this run or an earlier one has completed it.

@@ -111,7 +111,7 @@ func run() error {
 	records := flag.Int("records", 10_000, "with -growth, the number of managed keys, of KMIP objects, and of PKCS #11 objects")
 	hugeKeys := flag.Int("huge-keys", 10_000_000, "with -growth, the number of root keys in the part huge")
 	hugePatience := flag.Duration("huge-patience", 0, "with -growth, interrupt a command of the part huge after this time; 0: never")
-	keep := flag.String("keep", "", "with -growth, keep the filled clusters in this directory, and continue with those that it has")
+	keep := flag.String("keep", "", "with -beside and -growth, keep the filled clusters in this directory, and continue with those that it has")
 	limitShare := flag.Float64("limits", 1, "with -growth, the share of each limit that the part limits fills")
 	once := flag.Bool("once", false, "measure everything once and briefly: this tests the command, but its figures mean little")
 	flag.Parse()
@@ -142,7 +142,7 @@ func run() error {
 	case *released != "" || *raftVault != "":
 		return printOutcome(comparison{
 			binary: *binary, released: *released, vault: *raftVault, port: *port, keys: *keys, releasedKeys: cmp.Or(*releasedKeys, *keys),
-			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast, backups: *backups,
+			turns: *turns, parts: strings.Split(*parts, ","), duration: *duration, atLeast: *atLeast, backups: *backups, keep: *keep,
 		}.compare(ctx))
 	case *vault:
 		return printOutcome(measureVault(ctx, *binary, *port, *keys))

@@ -12,6 +12,7 @@ import (
 
 	"tumbler/api/client"
 	"tumbler/cli/devcluster"
+	"tumbler/internal/retry"
 	"tumbler/tests/fixtures/manykeys"
 )
 
@@ -24,6 +25,7 @@ type program struct {
 	cluster *devcluster.Cluster
 	clients []*client.KMS
 	keyIDs  []string
+	keptIn  string // the directory of a cluster that outlives the run, or ""
 }
 
 type turnPart struct {
@@ -53,6 +55,15 @@ func (p *program) fill(ctx context.Context, keys int) (err error) {
 	if p.clients, err = newClients(p.cluster.Nodes[:operational], p.cluster); err != nil {
 		return err
 	}
+	if !p.cluster.New { // an earlier run has kept it
+		some, total, err := p.clients[0].ListAndCount(ctx, client.ListOptions{Limit: callers})
+		if err != nil || total >= keys {
+			for _, key := range some {
+				p.keyIDs = append(p.keyIDs, key.ID)
+			}
+			return errors.Join(err, p.cluster.Stop())
+		}
+	}
 	const few = 100_000 // keys, for which importKeys saves nothing
 	if keys > few {
 		if err := errors.Join(p.importKeys(ctx, keys-few), p.waitUntilReady(ctx)); err != nil {
@@ -66,7 +77,28 @@ func (p *program) fill(ctx context.Context, keys int) (err error) {
 	return errors.Join(err, p.cluster.Stop())
 }
 
-func (p *program) delete() error { return p.cluster.Delete() }
+// start starts a new cluster, or the one that is kept in p.keptIn.
+func (p *program) start(ctx context.Context, binary string, o devcluster.Options) (err error) {
+	if p.keptIn == "" {
+		p.cluster, err = startClusterWith(ctx, binary, o)
+		return err
+	}
+	if o.Program, err = filepath.Abs(binary); err != nil {
+		return err
+	}
+	if p.cluster, err = devcluster.Up(ctx, p.keptIn, o); err != nil {
+		return err
+	}
+	return devcluster.WaitHealthy(ctx, "/readyz", p.cluster.Nodes[0])
+}
+
+// delete only stops a cluster that is kept.
+func (p *program) delete() error {
+	if p.keptIn != "" {
+		return p.cluster.Stop()
+	}
+	return p.cluster.Delete()
+}
 
 func (p *program) turn(ctx context.Context) (f figures, err error) {
 	if err := devcluster.Start(ctx, p.cluster.Nodes...); err != nil {
@@ -79,6 +111,9 @@ func (p *program) turn(ctx context.Context) (f figures, err error) {
 	// Where the leader is changes the figures, so it is the same node in all turns.
 	if out, err := p.cluster.Run(ctx, "cluster", "transfer-leader", "--to", "1"); err != nil {
 		return nil, fmt.Errorf("%w\n%s", err, out)
+	}
+	if err := p.waitForStoreCheck(ctx); err != nil {
+		return nil, err
 	}
 	f = figures{}
 	began, stolen := time.Now(), stolenTime()
@@ -106,6 +141,30 @@ func (p *program) waitUntilQuiet(ctx context.Context) error {
 		}
 	}
 	return fmt.Errorf("the cluster is still busy after %v without calls", manykeys.RetirementTimeout)
+}
+
+// waitForStoreCheck waits until the nodes read no more files. Five seconds after its start, a node
+// begins to check its whole store, and then does so once an hour. The nodes start anew for each
+// turn, so every turn would measure that check.
+func (p *program) waitForStoreCheck(ctx context.Context) error {
+	const window, idle = 6 * time.Second, 2 << 20 // bytes that idle nodes do not read in that time
+	for began := time.Now(); time.Since(began) < manykeys.RetirementTimeout; {
+		if before := p.bytesRead(); !retry.Sleep(ctx, window) || p.bytesRead()-before < idle {
+			return ctx.Err()
+		}
+	}
+	return fmt.Errorf("the nodes still read files after %v without calls", manykeys.RetirementTimeout)
+}
+
+// bytesRead adds up "rchar" of all nodes. See proc_pid_io(5).
+func (p *program) bytesRead() (sum int64) {
+	for _, n := range p.cluster.Nodes {
+		var read int64
+		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.PID())) // a kernel may lack the file
+		_, _ = fmt.Sscanf(string(text), "rchar: %d", &read)
+		sum += read
+	}
+	return sum
 }
 
 // processorsUsed waits, and returns how many processors all nodes have used meanwhile.
