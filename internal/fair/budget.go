@@ -5,8 +5,8 @@
 //     half is left to short calls such as wrap, which never wait here.
 //  2. The teams get turns one after the other, and so do the callers of a team. So more calls, API
 //     keys or tokens do not get a team more turns.
-//  3. While other teams make short calls, a team with more scans than there are turns rests nine
-//     tenths of the time. Rule 1 alone does not protect short calls from the garbage collection
+//  3. While other teams make short calls, a team with more scans than there are turns rests 95%
+//     of the time. Rule 1 alone does not protect short calls from the garbage collection
 //     that scans cause, or on a machine that the node shares.
 //
 // A server puts a Call into the context of each request, and starts it if the request is a scan.
@@ -29,7 +29,7 @@ const (
 
 	// Under rule 3, a team owes debtFactor times the time for which it has used all turns. Its debt
 	// falls as time passes, and the team rests while it is above freeDebt.
-	debtFactor = 10
+	debtFactor = 20
 	freeDebt   = 200 * time.Millisecond
 	maxDebt    = 500 * time.Millisecond
 	// patience is the age from which a scan rests no more, so that resting does not make it fail.

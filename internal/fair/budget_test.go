@@ -126,7 +126,7 @@ func TestABusyTeamRestsWhileOthersCall(t *testing.T) {
 		n.keepWrapping("a")
 		require.InDelta(t, 1000, perSecond(read), 10, "its own calls do not count")
 		n.keepWrapping("b")
-		require.InDelta(t, 100, perSecond(read), 5)
+		require.InDelta(t, 50, perSecond(read), 5)
 		require.LessOrEqual(t, n.list("c", "c", 100), 115, "a third team does not rest")
 	})
 }
@@ -134,7 +134,7 @@ func TestABusyTeamRestsWhileOthersCall(t *testing.T) {
 func TestAPIKeysOfTheInstanceRestForEachOther(t *testing.T) {
 	onNode(t, 2, func(t *testing.T, n *node) {
 		n.keepWrapping("")
-		require.InDelta(t, 100, perSecond(n.flood("", 1, 5)), 5)
+		require.InDelta(t, 50, perSecond(n.flood("", 1, 5)), 5)
 	})
 }
 
@@ -185,7 +185,7 @@ func TestLongSearchesRestIfTheyEndLatePages(t *testing.T) {
 			})
 		}
 		time.Sleep(2 * patience)
-		require.InDelta(t, 1000/debtFactor, perSecond(read), 5)
+		require.InDelta(t, 50, perSecond(read), 5)
 	})
 }
 
