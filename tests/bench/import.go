@@ -16,8 +16,9 @@ import (
 	"tumbler/tests/fixtures/manykeys"
 )
 
-// importKeys imports those of count keys that are missing. Two things halve the time: the ids ascend,
-// which saves compactions, and a minority of the nodes is stopped. Call waitUntilReady afterwards.
+// importKeys imports those of count keys that are missing. Two things halve the time: the ids
+// ascend, which saves compactions, and a minority of the nodes is stopped. Call waitUntilReady
+// afterwards.
 func (p *program) importKeys(ctx context.Context, count int) error {
 	const perCall, atOnce, perRound = 1000, 3, 50_000
 	minority := p.cluster.Nodes[1 : (len(p.cluster.Nodes)+1)/2]
