@@ -129,6 +129,9 @@ func (r *Result) run(ctx context.Context, i *command.Invocation, atOnce, total, 
 		}
 		group.Go(func() error {
 			err := job.Do(running)
+			if err != nil && running.Err() != nil { // it may be a refusal that the job was waiting out
+				return running.Err()
+			}
 			mu.Lock()
 			defer mu.Unlock()
 			if err = r.record(job, err, leave); err == nil {
