@@ -23,7 +23,8 @@ func TestAPurgeBetweenTwoPagesHidesNoKey(t *testing.T) {
 	// A pattern with a host comes before that of serveKMS.
 	f.mux.HandleFunc("GET 127.0.0.1/api/v2/keys", func(w http.ResponseWriter, r *http.Request) {
 		offset, _ := strconv.Atoi(r.FormValue("offset"))
-		page := left[offset:min(offset+5000, len(left))]
+		limit, _ := strconv.Atoi(r.FormValue("limit"))
+		page := left[offset:min(offset+limit, len(left))]
 		if !r.Form.Has("cursor") { // the client discards the answer of a node that ignores it
 			left = keys[100:]
 		}

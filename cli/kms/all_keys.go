@@ -11,8 +11,8 @@ import (
 
 // These constants are for the commands with --all.
 const (
-	changesAtOnce = 16 // calls at the same time share entries of the log
-	keysPerPage   = 5000
+	changesAtOnce = 16   // calls at the same time share entries of the log
+	keysPerPage   = 2000 // with 5,000, the command needs nearly 100 MiB
 )
 
 // plannedKey is what a command with --all keeps of a key between the list and the change.

@@ -43,8 +43,9 @@ func serveLists(t *testing.T) (lists []string, get func(address string) (status 
 	vault := must(change(kms.ActionCreateVault, fsm.ID{}, "open")).Vault.ID
 	store := "v4/keystores/" + must(change(kms.ActionCreateKeystore, vault, "here")).Keystore.ID.String()
 	other := must(change(kms.ActionCreateVault, fsm.ID{}, "other")).Vault.ID
-	must(all.Orchestrator.Change(w.context(), manager, o.Request{Action: kms.ActionCreateKeystore, ID: other.String(), Name: new("aws"), NoWait: true,
-		Keystore: o.KeystoreFields{Type: keystore.TypeAWS, Credentials: &keystore.Credentials{Secret: "a"}}}))
+	require.NoError(t, all.KMS.CreateKeyRing(w.context(), manager, "other"))
+	must(all.Orchestrator.Change(w.context(), manager, o.Request{Action: kms.ActionCreateKeystore, ID: other.String(), Name: new("there"), NoWait: true,
+		Keystore: o.KeystoreFields{Type: keystore.TypeKMS, Variant: keystore.VariantInternal, KeyRing: new("other")}}))
 	lists = append(strings.Fields(`v2/keys? v2/keys?sort=name& v2/key_rings? v2/keys/registrations? v2/apikeys? v2/apikeys?managers=true&
 		v2/issuers? v2/sign_in_rules? v2/sessions? v4/keystores? v4/templates? v4/approvals? v4/managed_keys? v4/managed_keys?sort=id&`),
 		"v4/managed_keys?vault.id="+vault.String()+"&", store+"/managed_keys?", store+"/associated_resources?")

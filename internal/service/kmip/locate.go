@@ -133,7 +133,7 @@ func (c *call) eachCandidate(filter attributes, visit func(id fsm.ID, isMatch bo
 		})
 	})
 	if errors.Is(err, context.DeadlineExceeded) {
-		return kms.ErrUnavailable.WithDetail("the search took too long: narrow it with a Name, an Object Group or a range of two Initial Dates")
+		return kms.ErrUnavailable.WithDetail("the search took too long for a call of 20 seconds: narrow it with a Name, an Object Group or a range of two Initial Dates")
 	}
 	return err
 }
