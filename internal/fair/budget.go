@@ -35,9 +35,10 @@ const (
 	// patience is the age from which a scan rests no more, so that resting does not make it fail.
 	// The PKCS #11 module waits 5 seconds for an answer.
 	patience = 3 * time.Second
-	// lateAfter is how long a scan waits between its turns before IsLate reports true. It leaves
-	// the scan time to answer within patience.
-	lateAfter = time.Second
+	// A scan is late when its waits add up to lateAfter, which leaves it time to answer within
+	// patience. It first gets leastTurns turns, so that its page is worth a call.
+	lateAfter  = time.Second
+	leastTurns = 5
 	// quietAfter is how long rule 3 applies after a short call.
 	quietAfter = time.Second
 
@@ -199,9 +200,9 @@ func (b *Budget) dispatch(now time.Time) {
 			c.hasBegun = true
 			c.ofTeam.begun++
 			c.ofCaller.begun++
-		} else {
-			c.heldBack.Add(int64(now.Sub(c.waitBegan)))
 		}
+		c.turns, c.waited = c.turns+1, c.waited+now.Sub(c.waitBegan)
+		c.isLate.Store(c.waited >= lateAfter && c.turns > leastTurns)
 		b.given++
 		c.turnBegan, c.ofTeam.lastTurn, c.ofCaller.lastTurn = now, b.given, b.given
 		b.running = append(b.running, c)

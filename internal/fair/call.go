@@ -12,9 +12,9 @@ import (
 // The zero value is ready to use. Only the goroutine that serves the request may call its methods
 // and SetTeam. The other functions of this package are safe for concurrent use.
 type Call struct {
-	team     Team
-	budget   atomic.Pointer[Budget] // nil unless the call is a scan
-	heldBack atomic.Int64           // a time.Duration: the sum of its waits since its first turn
+	team   Team
+	budget atomic.Pointer[Budget] // nil unless the call is a scan
+	isLate atomic.Bool
 
 	// Budget.mu guards the other fields.
 	caller           string
@@ -22,6 +22,8 @@ type Call struct {
 	ofTeam, ofCaller *account      // nil while the scan is not counted
 	hasBegun         bool          // it counts in account.begun
 	isAnswering      bool          // it has written a part of its answer, and holds little memory
+	turns            int           // that it has had
+	waited           time.Duration // for those
 	turnBegan        time.Time     // zero without a turn
 	waitBegan        time.Time     // of its last wait
 	woken            chan struct{} // closed at the end of its wait; nil unless it waits
@@ -78,7 +80,8 @@ func (c *Call) End() {
 	c.ifScan(func(b *Budget, now time.Time) {
 		b.leave(c, now)
 		c.budget.Store(nil)
-		c.heldBack.Store(0)
+		c.isLate.Store(false)
+		c.turns, c.waited = 0, 0
 	})
 }
 
@@ -124,11 +127,11 @@ func (c *Call) yield(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// IsLate reports whether ctx belongs to a scan that has waited long between its turns. A scan with
+// IsLate reports whether ctx belongs to a scan that has waited long for its turns. A scan with
 // a cursor should then end its page, since an old scan rests no more, and slows other teams.
 func IsLate(ctx context.Context) bool {
 	c := callOf(ctx)
-	return c != nil && c.heldBack.Load() >= int64(lateAfter)
+	return c != nil && c.isLate.Load()
 }
 
 // Pause passes on the turn of a scan that is about to wait for the network. Call Yield afterwards.
