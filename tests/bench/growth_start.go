@@ -40,6 +40,11 @@ func (s *subject) start(ctx context.Context, binary string, port int) (err error
 			return err
 		}
 	}
+	if !s.cluster.New {
+		if err := s.waitForStoreCheck(ctx); err != nil {
+			return err
+		}
+	}
 	if s.clients, err = newClients(s.cluster.Nodes[:servingNodes], s.cluster); err != nil {
 		return err
 	}

@@ -3,8 +3,8 @@ package managedkeys
 import (
 	"cmp"
 	"context"
-	"errors"
 	"crypto/sha256"
+	"errors"
 	"strings"
 
 	"tumbler/fsm"
